@@ -79,6 +79,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.alias import import_hooks
 from zray.host.operating_system import ImportGuard
+from zray.host.source_finder import SourceFinder as _SourceFinder
 from zray.protocol.version import VERSION as __version__
 
 _MODULE_OF = {
@@ -221,6 +222,7 @@ def __getattr__(name: str) -> Any:
 
 
 import_hooks.install()
+_SourceFinder().install()
 if sys.platform == "win32":
     sys.meta_path.insert(0, ImportGuard())
 

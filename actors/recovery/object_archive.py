@@ -23,7 +23,7 @@ from zray.protocol import outcome
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef
-from zray.serialization import bindings, blob, earlier_run, stored_code
+from zray.serialization import bindings, blob, stored_code
 from zray.serialization.exceptions import encode_exception
 
 _LOCATE_S = 1.0
@@ -122,23 +122,24 @@ class ObjectArchive:
                     self._journal.append_parts(journal_reader.OBJECT, [ref.id, data])
                 self.written.add(ref.id)
 
-    def recreate(self, objects: Mapping[ObjectId, bytes | memoryview]) -> list[Ref]:
+    def recreate(
+        self, objects: Mapping[ObjectId, bytes | memoryview], *, is_resumed: bool
+    ) -> list[Ref]:
         """Store the objects of an earlier run again, and map their ids to the new objects."""
         runtime, refs = self._runtime, list[Ref]()
         references = runtime.session.references
         for old_id, data in objects.items():
-            refs.append(ref := self._put(data))
+            refs.append(ref := self._put(data, bindings.STORED if is_resumed else bindings.LIVE))
             assert type(ref.key) is int
             with runtime.lock:
                 references.share(ref.key)
                 references.recreated[old_id] = ref.key
         return refs
 
-    def _put(self, data: bytes | memoryview) -> Ref:
+    def _put(self, data: bytes | memoryview, kind: bytes) -> Ref:
         runtime = self._runtime
         if data[0] != outcome.ERROR:
             try:
-                kind = bindings.STORED if earlier_run.is_loading() else bindings.LIVE
                 with bindings.using(bindings.active, kind):
                     value = blob.decode(data)
                 # Pickling the value again gives its references their new ids.

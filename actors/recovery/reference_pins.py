@@ -249,7 +249,7 @@ class ReferencePins:
             lost, refs = self._values.find_lost(archived, _RESTART_FETCH_S)
             archived = {each: data for each, data in archived.items() if each in lost}
         self._recreated_ids = [*archived]
-        self._recreated = self._archive.recreate(archived)
+        self._recreated = self._archive.recreate(archived, is_resumed=is_resumed)
         return refs
 
     def commit_checkpoint(

@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -102,12 +102,15 @@ class Restorer:
 
             self._migrator = migrator.Migrator(instance, parts, origin)
 
-    def loading(self) -> AbstractContextManager[None]:
-        """Return the context in which the values of this journal are unpickled."""
+    @contextmanager
+    def loading(self) -> Generator[None]:
+        """Enter the context in which the values and the modules of this journal are loaded."""
         origin, instance = self._contents.origin, self._instance
         is_revived = instance.lifecycle.is_revived
         is_earlier = origin is not None and origin.actor != instance.actor
-        return earlier_run.loading(is_earlier=is_earlier, has_new_job=not is_revived)
+        values = earlier_run.loading(is_earlier=is_earlier, has_new_job=not is_revived)
+        with values, imported.recovering():
+            yield
 
     def _error(self, text: str, reason: str) -> errors.ReplayError:
         text = f"{self._instance.description} {text}"
@@ -249,8 +252,14 @@ class Restorer:
 
     def _restart(self, version: ClassVersion, construct: Construct) -> None:
         contents, log = self._contents, self._log
-        _held = log.pins.recreate(contents.objects, is_resumed=False)
+        # The stored code has begun this resume, so the cluster's objects have its functions.
+        ends_resume = self._selection.has_new_creator and self._selection.is_changed
+        if ends_resume:
+            self._instance.adopt(version, None)
+        _held = log.pins.recreate(contents.objects, is_resumed=ends_resume)
         self._recover(version, construct, is_resumed=False)
+        if ends_resume:
+            self._parts.deduplicator.rebind_objects()
         self._queue_interrupted(self._replayer.running_call())
         if contents.checkpoint is None and not contents.calls:
             self._finish_creation_again()

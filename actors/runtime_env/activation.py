@@ -21,6 +21,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import dropwhile, takewhile
 from typing import Any, NamedTuple, NoReturn
 
 from zray.alias.activation import follow_driver
@@ -32,6 +33,7 @@ from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     GPU_VARIABLE,
     HOOK,
+    IS_REVIVED,
     LOGGING,
     MODULES,
     PRELOAD,
@@ -44,6 +46,7 @@ from zray.protocol.runtime_env import (
     parts_of,
     setup_timeout_s,
 )
+from zray.protocol.version import PYTHON
 
 from . import entry_script
 from .preload import PreloadedModules, import_module
@@ -52,6 +55,8 @@ from .setup_output import tail_of
 
 _INSTALLED = ("site-packages", "dist-packages")
 _is_standard_library = re.compile(r"/lib(64)?/python3\.?\d+(\.zip|/lib-dynload)?$").search
+_OWN_PATH = tuple(sys.path)
+"""The sys.path of this interpreter, before any job has replaced it."""
 _READ_AT_START = re.compile(
     r"PYTHON.*|MIMALLOC_.*"  # The interpreter.
     r"|LD_.*|GLIBC_TUNABLES|(TC|JE_)?MALLOC_.*|GCONV_PATH|[A-Z]+SAN_OPTIONS"  # Loader, allocators.
@@ -170,7 +175,8 @@ class ActiveRuntimeEnv:
         directory = None if self.working_dir else job["cwd"] and from_portable(job["cwd"])
         if directory and os.path.isdir(directory):
             os.chdir(directory)
-        sys.path[:] = self.module_path(list(map(from_portable, job["path"])))
+        path = list(map(from_portable, job["path"]))
+        sys.path[:] = self.module_path(_in_own_environment(path) if job.get(IS_REVIVED) else path)
         try:
             follow_driver()
         except UserError as error:  # The job's details arrive once, but every task must fail.
@@ -238,6 +244,23 @@ class ActiveRuntimeEnv:
         path = [*job_path[:at], *self._package_path, *rest]
         path = [*self._modules, *map(os.path.abspath, self._python_path), *path]
         return path + [entry for entry in sys.path if entry not in path]
+
+
+def _in_own_environment(stored: list[str]) -> list[str]:
+    """Return an earlier driver's sys.path with this interpreter's environment before its own.
+
+    The driver may have had packages that its node never had, so those of the same Python remain.
+    """
+    program = [*takewhile(lambda entry: not _is_standard_library(entry), stored)]
+    own = [*dropwhile(lambda entry: not _is_standard_library(entry), _OWN_PATH)]
+    libraries = [*filter(_is_standard_library, stored)]
+    is_same_python = any(entry.endswith(f"/python{PYTHON}") for entry in libraries)
+    rest = [
+        entry
+        for entry in stored[len(program) :]
+        if entry not in libraries and (is_same_python or os.path.basename(entry) not in _INSTALLED)
+    ]
+    return [*dict.fromkeys([*program, *own, *rest])]
 
 
 def set_variables(variables: Mapping[str, str]) -> None:

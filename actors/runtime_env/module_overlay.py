@@ -2,7 +2,7 @@
 
 A worker keeps the driver's sys.path, and a path hook serves the entries that a snapshot covers. A
 meta path finder adds the modules that the driver has found in another way, such as an editable
-install. The source of a module always comes from the snapshot. Its `__file__` is in this machine's
+install. An import always reads the snapshot. A module's `__file__` is in this machine's
 own copy of the project if there is one, so it keeps the data files and extension modules beside it.
 
 Whatever a snapshot lacks is looked up on this machine, with a warning that names the module. The
@@ -23,10 +23,11 @@ from importlib.util import spec_from_file_location
 from typing import Any, NamedTuple
 
 from zray.host.paths import file_checksum, modified_at
+from zray.host.source_finder import find_after, is_installed
 from zray.host.stdlib_patches import patch
 from zray.protocol.log_lines import MODULE_WARNING_PREFIX
 from zray.protocol.runtime_env import ModuleManifest
-from zray.serialization.module_sources import imported, is_installed
+from zray.serialization.module_sources import imported
 
 DATA_ADVICE = (
     'Only Python files are sent by default: send others with runtime_env={"working_dir": ...}'
@@ -147,7 +148,7 @@ class Overlay:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: Any = None
     ) -> ModuleSpec | None:
-        spec = self._find_elsewhere(name, path, target)
+        spec = find_after(self, name, path, target)
         origin = spec.origin or "" if spec is not None and spec.has_location else ""
         if origin.startswith(self._preferred):
             return spec
@@ -157,20 +158,13 @@ class Overlay:
             origin = spec.origin or ""
         elif spec is None and self._is_namespace(name):
             return ModuleSpec(name, None, is_package=True)
-        if origin and self._in_copy(origin) is not None:
+        if origin and (copy := self._in_copy(origin)) is not None:
+            if target is not None and self.is_away:
+                self._check_reload(name, origin, copy)
             self._check_data_files(name, origin)
         elif spec is None or spec.origin is None or origin:
             self._check_own_file(name, origin, sys.path if path is None else path)
         return spec
-
-    def _find_elsewhere(
-        self, name: str, path: Sequence[str] | None, target: Any = None
-    ) -> ModuleSpec | None:
-        finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        specs = (
-            each.find_spec(name, path, target) for each in finders if hasattr(each, "find_spec")
-        )
-        return next(filter(None, specs), None)
 
     def _prefers_snapshot(self, origin: str, package_path: Sequence[str] | None) -> bool:
         """Return whether the driver's file replaces what this machine's finders have found."""
@@ -189,7 +183,7 @@ class Overlay:
         place = layer.manifest.modules[name]
         if not _has_entries(os.path.dirname(place)):
             uncovered = [each for each in sys.path if not self._in_copy(each, directory=True)]
-            own = self._find_elsewhere(name, uncovered) if is_top else None
+            own = find_after(self, name, uncovered) if is_top else None
             origin = "" if own is None else own.origin or ""
             if os.path.basename(origin) == os.path.basename(place):  # It has another checkout.
                 here, there = (each.removesuffix("/__init__.py") for each in (origin, place))
@@ -204,6 +198,13 @@ class Overlay:
         return any(each.startswith(f"{name}.") for each in modules)
 
     # -- warnings --------------------------------------------------------------------------------
+
+    def _check_reload(self, name: str, origin: str, copy: str) -> None:
+        advice = "Reload it in the driver, or call zray.upgrade()"
+        if origin == copy or not os.path.exists(origin):
+            self._warn(name, f"has no file to reload, so it keeps the snapshot's text. {advice}")
+        elif modified_at(origin) <= self._layers[0].since and _differs(origin, copy):
+            self._warn(name, f"is reloaded from {origin}, which is not the driver's text. {advice}")
 
     def _check_data_files(self, name: str, origin: str) -> None:
         directory, sent = os.path.dirname(origin), self._at_driver(origin)
@@ -283,7 +284,12 @@ class _OverlayFinder:
         if self._is_home and isinstance(own and own.loader, machinery.ExtensionFileLoader):
             return own  # The driver has imported this build of the source too.
         place = os.path.join(self._own.path, os.path.relpath(sent.origin, self._copy.path))
-        return _source_spec(name, place) if _has_entries(os.path.dirname(place)) else sent
+        if not _has_entries(os.path.dirname(place)):
+            return sent
+        spec = _source_spec(name, place)
+        if _differs(place, sent.origin):  # pkgutil and typeguard bypass the meta path finders.
+            spec.loader = sent.loader
+        return spec
 
     def invalidate_caches(self) -> None:
         self._copy.invalidate_caches()
@@ -302,6 +308,10 @@ def _source_spec(name: str, path: str) -> ModuleSpec:
     spec = spec_from_file_location(name, path)
     assert spec is not None
     return spec
+
+
+def _differs(path: str, copy: str) -> bool:
+    return not os.access(path, os.R_OK) or file_checksum(path) != file_checksum(copy)
 
 
 def _has_entries(directory: str) -> bool:

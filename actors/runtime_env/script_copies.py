@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 from collections.abc import Callable, Sequence
@@ -42,6 +43,7 @@ class ScriptCopies:
         self._locks: dict[str, int] = {}
         self._mounted: list[ScriptModules] = []
         self._is_current = True
+        imported.write_copy = self._write_copy
 
     def set_job(self, row: Sequence[Any] | None) -> None:
         """Take the ScriptModules from a job's details, which have also replaced sys.path."""
@@ -107,10 +109,21 @@ class ScriptCopies:
             return layer._replace(root=os.path.join(folder, ""), copy=copy)
         return layer._replace(copy=os.path.join(copy, SNAPSHOT_ROOT, ""), manifest=manifest)
 
-    def _report_edit(self, preferred: tuple[str, ...], source: Source) -> None:
+    def _write_copy(self, source: Source) -> str:
+        """Put a journal's text of a module into the file cache, and return its path."""
+        from zray.host.archives import pack_contents
+
+        path = self._path(ScriptModules("", "", source.digest.hex()))
+        name = os.path.basename(source.path)
+        if path not in self._locks:
+            pack_contents({name: source.text}, archive := io.BytesIO())
+            self._locks[path] = file_cache.acquire(path, lambda: [archive.getvalue()])
+        return os.path.join(path, name)
+
+    def _report_edit(self, preferred: tuple[str, ...], source: Source, is_reload: bool) -> None:
         """Tell the driver of a job without snapshots that it may run another text of a module."""
         is_newer = any(0 < each.since < modified_at(source.path) for each in self._job)
-        if is_newer and not source.path.startswith(preferred):
+        if is_newer and not is_reload and not source.path.startswith(preferred):
             revision = next((each.revision for each in self._later), 0)
             line = f"{EDITED_IMPORT_PREFIX}{revision} {source.checksum} {source.name}\n"
             os.write(2, line.encode(errors="replace"))

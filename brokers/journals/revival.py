@@ -39,6 +39,7 @@ from zray.protocol.journal_records import (
 )
 from zray.protocol.packing import unpackb
 from zray.protocol.roles import Role
+from zray.protocol.runtime_env import IS_REVIVED
 from zray.protocol.specs import encode_actor
 
 from ..actor_manager.manager import Actor, Start
@@ -477,7 +478,8 @@ class Revival:
         # The old job belongs to a dead node, so the actor gets a new one that has no driver.
         job = external_process_id(node.node_id, node.random_bytes(4))
         revived = policy.revived_spec(source, job.hex())
-        fields = (object_id(job, 1), source.class_id, *revived, {**source.job, "job": job.hex()})
+        details = {**source.job, "job": job.hex(), IS_REVIVED: True}
+        fields = (object_id(job, 1), source.class_id, *revived, details)
         claim = Claim(seen, policy.next_record(source, *fields, holder=store.holder), node.node_id)
         assert self.claims is not None
         claimed = await self.claims.claim(claim)

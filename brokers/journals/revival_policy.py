@@ -24,6 +24,7 @@ from zray.protocol.journal_records import (
     is_node_durable,
     is_revivable,
 )
+from zray.protocol.runtime_env import IS_REVIVED, PRELOAD_PATH, merge_runtime_env, parts_of
 from zray.protocol.specs import ActorSpec, Lifecycle
 
 Present = Mapping[NodeId, Holder]
@@ -127,6 +128,8 @@ def revived_spec(record: JournalRecord, job: str) -> tuple[ActorSpec, Lifecycle]
     spec, lifecycle = record.spec, record.lifecycle
     variables = {**spec.env_vars, JOB_VARIABLE: job}
     variables.pop(OWNER_VARIABLE, None)
+    if path := parts_of(variables).get(PRELOAD_PATH):
+        variables = merge_runtime_env(variables, {PRELOAD_PATH: path | {IS_REVIVED: True}})
     if spec.where is not None:
         strategy, _node, _soft, selector, *_group = spec.where
         spec = replace(spec, where=[strategy, b"", False, selector])

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-import ast
+import contextlib
+import marshal
 import os
 import sys
 import time
 import warnings
-from collections import Counter
-from collections.abc import Iterator, Mapping
 from functools import cache
-from types import CodeType, FunctionType
+from importlib.machinery import SourceFileLoader
+from importlib.util import cache_from_source
+from types import FunctionType
 from typing import Any
 
+from zray.host import source_finder
 from zray.host.paths import modified_at
-from zray.serialization.module_sources import is_installed, is_library
+from zray.host.source_finder import is_installed
+from zray.serialization.module_sources import Source, is_library
 
-_LITERALS = (bool, int, float, str, bytes, tuple, list, dict, set)
+_PYC_HEADER_BYTES = 16
 _BESIDE_ZRAY = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 
@@ -83,82 +86,40 @@ def ipython() -> Any:
 
 
 def process_started_at() -> float:
+    """Return the end of the clock tick in which this process has started."""
     try:
         with open("/proc/self/stat", "rb") as file:
             ticks = int(file.read().rpartition(b")")[2].split()[19])
     except OSError:
         return 0.0
-    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
-    return time.time() - age_s - 1  # The kernel rounds both times.
+    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - (ticks + 1) / os.sysconf("SC_CLK_TCK")
+    return time.time() - age_s
 
 
-def runs_text(name: str, text: bytes) -> bool:
-    """Return whether a module has the functions and the literal constants of a text.
+def is_edited(current: Source, started_at: float) -> bool | None:
+    """Return whether a file has other code than its module has run, or None if nothing records it.
 
-    Python keeps no source, so only this comparison shows an edit between an import and init().
+    The import hook has the text of each import since `import zray`. For any other module whose file
+    has changed since the start of this process, only the bytecode cache has the imported code.
     """
-    attributes = _attributes_of(sys.modules.get(name))
-    path = attributes.get("__file__", "")
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            tree = ast.parse(text)
-            compiled = set(_nested_code(compile(tree, path, "exec", dont_inherit=True)))
-    except (SyntaxError, ValueError, RecursionError):
-        return False
-    codes = (each.__code__ for each in _functions(attributes, name))
-    if any(code.co_filename == path and code not in compiled for code in codes):
-        return False
-    return _has_constants(tree, attributes)
-
-
-def _functions(attributes: dict[str, Any], module: str) -> Iterator[FunctionType]:
-    """Yield the functions among some attributes, behind their decorators, and in their classes."""
-    members = [*attributes.values()]
-    for cls in [each for each in members if isinstance(each, type) and each.__module__ == module]:
-        members += vars(cls).values()
-    for each in members:
-        is_method = type(each) in (staticmethod, classmethod, property)
-        inner = (getattr(each, "__func__", None) or each.fget) if is_method else None
-        for candidate in (each, inner, _attributes_of(each).get("__wrapped__")):
-            if type(candidate) is FunctionType:
-                yield candidate
-
-
-def _nested_code(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for each in code.co_consts:
-        if type(each) is CodeType:
-            yield from _nested_code(each)
-
-
-def _has_constants(scope: ast.Module | ast.ClassDef, attributes: Mapping[str, Any]) -> bool:
-    """Return whether the names that a module or class binds once have their literal values."""
-    nodes = [*ast.walk(scope)]
-    if any(isinstance(each, ast.alias) and each.name == "*" for each in nodes):
-        return True
-    stores = Counter(
-        each.id for each in nodes if isinstance(each, ast.Name) and type(each.ctx) is ast.Store
-    )
-    for statement in scope.body:
-        match statement:
-            case ast.ClassDef(name) if isinstance(cls := attributes.get(name), type):
-                if not _has_constants(statement, vars(cls)):
-                    return False
-            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value):
-                if value and stores[name] == 1 and _differs(attributes.get(name), value):
-                    return False
-            case _:
-                pass
-    return True
-
-
-def _differs(actual: Any, node: ast.expr) -> bool:
-    try:
-        literal = ast.literal_eval(node)
-        is_cache = literal in ([], {}, None)  # The program fills it.
-        return not is_cache and type(actual) in _LITERALS and actual != literal
-    except (ValueError, TypeError, RuntimeError):  # It is no literal, or it contains an array.
-        return False
+    name, path = current.name, current.path
+    if (text := source_finder.texts.get(path)) is not None:
+        return not current.is_same_code(Source(name, path, text))
+    if type(_attributes_of(sys.modules.get(name)).get("__loader__")) is not SourceFileLoader:
+        return False  # Another loader, such as pytest's, has a cache of its own.
+    is_earlier, cached = name in source_finder.EARLIER_MODULES, cache_from_source(path)
+    is_replaced = is_earlier and modified_at(cached) > source_finder.STARTED_AT
+    with contextlib.suppress(OSError, EOFError):
+        if os.stat(path).st_ctime <= started_at:
+            return False
+        if not (sys.dont_write_bytecode or is_replaced):
+            with open(cached, "rb") as file, warnings.catch_warnings(action="ignore"):
+                try:
+                    code = compile(current.text, path, "exec", dont_inherit=True)
+                    return bool(code != marshal.loads(file.read()[_PYC_HEADER_BYTES:]))
+                except (SyntaxError, ValueError):
+                    return True
+    return None if is_earlier else False
 
 
 def latest_version(definition: Any) -> Any:

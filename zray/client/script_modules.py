@@ -28,6 +28,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from zray.host import script_folder
 from zray.host.paths import modified_at
 from zray.protocol.runtime_env import MODULES, ScriptModules, merge_runtime_env
 from zray.serialization.module_sources import Source, imported
@@ -62,7 +63,7 @@ class JobModules:
         self._texts: dict[str, bytes] = {}
         """By path, the snapshot's sources, and those that the driver has imported since."""
         self._checksums: dict[str, list[tuple[int, str]]] = {}
-        """By module, the revision and the checksum of each import since the driver connected."""
+        """By module, the revision and the checksum of each text that the driver has run."""
         self.reloads: dict[str, int] = {}
         """The revision in which each module was last reloaded."""
         self._revision = self._published = self._last_reload = 0
@@ -70,6 +71,7 @@ class JobModules:
         self._lock = threading.RLock()
         self._runtime: CoreWorker
         self._snapshot = self._take_snapshot() if takes_snapshots else None
+        self._check_earlier_imports()
         self.record = self._record_of(self._snapshot)
         """The modules that new work runs."""
 
@@ -96,7 +98,7 @@ class JobModules:
     def _on_cell(self, _cell: object = None) -> None:
         self._revision = self._runtime.job.revision = next(_revisions)
 
-    def _on_load(self, source: Source) -> None:
+    def _on_load(self, source: Source, _is_reload: bool = False) -> None:
         """Record an import. The next submission acts on it, because more imports usually follow."""
         path, revision = os.path.abspath(source.path), next(_revisions)
         before, self._texts[path] = self._texts.get(path), source.text
@@ -158,13 +160,6 @@ class JobModules:
         from .module_snapshot import Snapshot
 
         snapshot = Snapshot(self._runtime_env, self._texts, self._warn)
-        started_at = own_modules.process_started_at()
-        is_current = own_modules.autoreloaded(started_at)
-        for name, path in snapshot.modules.items():
-            is_suspect = path not in self._texts and modified_at(path) > started_at
-            text = snapshot.texts.get(path) if is_suspect and name not in is_current else None
-            if text is not None and not own_modules.runs_text(name, text):
-                self._warn_of_edit(name)
         self._texts = snapshot.texts | self._texts
         return snapshot
 
@@ -179,6 +174,25 @@ class JobModules:
         return record
 
     # -- warnings --------------------------------------------------------------------------------
+
+    def _check_earlier_imports(self) -> None:
+        """Warn of each module whose file was edited between its import and init()."""
+        started_at = own_modules.process_started_at()
+        patched = own_modules.autoreloaded(started_at)
+        for name, path in own_modules.own_modules(script_folder.find() or "").items():
+            if not path.endswith(".py"):
+                continue
+            source = Source(name, path, self._texts.get(path) or _read(path))
+            self._checksums[name] = [(0, source.checksum)]
+            is_edited = name not in patched and own_modules.is_edited(source, started_at)
+            if is_edited:
+                self._warn_of_edit(name)
+            elif is_edited is None:
+                self._warn(
+                    f"the file of the module {name} has changed since this program started, and"
+                    " nothing records which text it has imported, so workers may run another"
+                    " version. Call importlib.reload() on it, or import zray before it"
+                )
 
     def on_edited_import(self, report: str) -> None:
         """Handle a worker's "REVISION CHECKSUM MODULE" for a file that is newer than the job."""

@@ -21,7 +21,8 @@ from functools import cache, cached_property, partial, partialmethod, reduce
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from zray.serialization.module_sources import is_installed, is_library
+from zray.host.source_finder import is_installed
+from zray.serialization.module_sources import is_library
 
 _CONSTANTS = (int, float, complex, bool, str, bytes, tuple, type(None))
 _WRAPPERS = (

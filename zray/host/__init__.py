@@ -20,6 +20,7 @@ resources.py          Detects the CPUs, memory and GPUs that this process may us
 script_folder.py      Finds the running script's folder, and the source files of the user's modules.
 seed_addresses.py     Caches the addresses of a cluster's voters.
 slurm_allocation.py   Reads the resources that Slurm has allocated to the current job.
+source_finder.py      The import hook that records the source of the user's modules.
 state_directory.py    The persistent directory of a node that has no --dir.
 stdlib_patches.py     The parts of the standard library that workers replace.
 syscalls.py           System calls that a Python build may lack.

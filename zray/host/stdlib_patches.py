@@ -67,9 +67,8 @@ PATCHES = (
     Patch(
         ("importlib.machinery.SourceFileLoader.get_code",),
         "every worker, and the driver",
-        "The worker imports your modules from the job's snapshot. It keeps their source, with which"
-        " an actor replays its calls after an edit, or goes on after a failed upgrade. The driver"
-        " notices a reload.",
+        "A load by path calls no import hook. It reads the real file, and zray records the text for"
+        " replays and snapshots. A machine that lacks the file gets the snapshot's copy.",
     ),
     Patch(
         ("multiprocessing.spawn.get_preparation_data",),

@@ -5,7 +5,8 @@ and a stored enum member of one run differs from the same member in the next. A 
 travels with a Label, which has its name. Bindings is the symbol table in which a journaled actor
 looks that name up, for its state, its timers, its archived objects and its arguments alike:
 
-1. The definitions that the actor's class refers to. They are *pinned*: no other run replaces them.
+1. The definitions that the actor's class refers to. They are *pinned*: no other run replaces them,
+   and a warning names the class of an argument that has other code.
 2. The classes that the actor has received or loaded so far. An argument updates their methods.
 3. For stored values, the other definitions of the creator's script (script_catalog.py).
 
@@ -23,9 +24,9 @@ import pickle
 import sys
 import threading
 import zlib
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
 from enum import Enum, EnumType
-from functools import cache
+from functools import cache, lru_cache
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet
@@ -98,7 +99,8 @@ rebound: WeakSet[Any] = WeakSet()
 """The classes and functions that the pickle of another one has been bound to."""
 unlabelled_names: dict[str, str] = {}
 """The names of the classes that a journal has stored without a Label, by cloudpickle's ids."""
-_pinned: WeakSet[type] = WeakSet()
+_pinned: WeakKeyDictionary[type, dict[Any, set[str]]] = WeakKeyDictionary()
+"""The code of each pinned class, before its actor could assign to any variable."""
 _scopes = itertools.count()
 
 
@@ -111,7 +113,7 @@ class Bindings:
         """Distinguishes what a cache has loaded under this table."""
         definitions = [*reachable_from(cls)]
         classes = [each for each in definitions if isinstance(each, type)]
-        _pinned.update(classes)
+        _pinned.update({cls: _code_of(vars(cls)) for cls in classes if cls not in _pinned})
         self.pinned = _by_unique_name(definitions, _full_name)
         self.ambiguous = {*map(_full_name, definitions)} - self.pinned.keys()
         self._unlabelled = _by_unique_name(classes, short_name)
@@ -265,14 +267,14 @@ def variables_of(function: FunctionType) -> list[Any]:
     ]
 
 
-def reachable_from(cls: type) -> Iterator[Any]:
-    """Yield the by-value classes and functions that a class refers to, and the class itself."""
-    pending: list[Any] = [cls]
+def reachable_from(*roots: Any, skipped: tuple[type, ...] = ()) -> Iterator[Any]:
+    """Yield the by-value classes and functions among some values and all that they refer to."""
+    pending, skipped = [*roots], (ModuleType, *skipped)
     seen: dict[int, Any] = {}
     while pending:
         value = unwrap(pending.pop())
         kind = type(value)
-        if id(value) in seen or issubclass(kind, ModuleType):
+        if id(value) in seen or issubclass(kind, skipped):
             continue
         seen[id(value)] = value
         if kind is FunctionType or issubclass(kind, type):
@@ -291,17 +293,37 @@ def code_checksums(cls: type) -> set[int]:
 
     They detect an edit in a notebook, which has no file. Line numbers and cell names do not count.
     """
-    parts: list[Any] = []
-    for each in (each for each in reachable_from(cls) if each.__module__ == "__main__"):
-        if type(each) is FunctionType:
-            parts.append(_without_positions(each.__code__))
-            names = _cloudpickle()._extract_code_globals(each.__code__)
-            values = {name: each.__globals__.get(name) for name in names}
-            values |= dict(enumerate(each.__defaults__ or ())) | (each.__kwdefaults__ or {})
-        else:
-            values = {name: value for name, value in vars(each).items() if name[:2] != "__"}
-        parts += [(each.__qualname__, *pair) for pair in values.items() if _is_constant(pair[1])]
-    return {zlib.crc32(ascii(part).encode()) for part in parts}
+    parts = (part for each in reachable_from(cls) for part in _parts_of(each))
+    return {zlib.crc32(ascii(part).encode()) for _name, part in parts}
+
+
+def _parts_of(definition: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield a name and a value for the bytecode and each constant of a definition of __main__."""
+    if definition.__module__ != "__main__":
+        return
+    values: dict[Any, Any]
+    if type(definition) is FunctionType:
+        yield definition.__code__.co_qualname, _without_positions(definition.__code__)
+        names = _cloudpickle()._extract_code_globals(definition.__code__)
+        values = {name: definition.__globals__.get(name) for name in names}
+        values |= dict(enumerate(definition.__defaults__ or ())) | (definition.__kwdefaults__ or {})
+    else:
+        values = {name: value for name, value in vars(definition).items() if name[:2] != "__"}
+    for name, value in values.items():
+        if _is_constant(value):
+            yield (definition.__qualname__, name), (definition.__qualname__, name, value)
+
+
+def _code_of(attributes: Mapping[str, Any]) -> dict[Any, set[str]]:
+    """Index the constants and methods of a class, and the functions that those use, by name."""
+    own = ((name, value) for name, value in attributes.items() if name[:2] != "__")
+    code: dict[Any, set[str]] = {name: {ascii(each)} for name, each in own if _is_constant(each)}
+    methods = {name: each for name, each in attributes.items() if type(each) is FunctionType}
+    code["<methods>"] = {name for name, each in methods.items() if each.__module__ == "__main__"}
+    for function in reachable_from(*attributes.values(), skipped=(type,)):
+        for name, part in _parts_of(function):
+            code.setdefault(name, set()).add(ascii(part))
+    return code
 
 
 def _is_constant(value: Any) -> bool:
@@ -341,9 +363,9 @@ def label_reduction(cls: type, make: Any, arguments: Any, *, is_local: bool) -> 
 def _layout_of(cls: type) -> bytes:
     """Return a checksum of the bases, slots, fields and enum members of a class."""
     parts = [[each.__qualname__ for each in cls.__mro__]]
-    for name in ("__slots__", "_fields", "__dataclass_fields__", "_member_map_"):
+    for name in ("__slots__", "_fields", "__dataclass_fields__", "__members__"):
         value = getattr(cls, name, ())
-        parts.append([*map(str, value)] if isinstance(value, tuple | list | dict) else [])
+        parts.append([*map(str, value)] if isinstance(value, tuple | list | Mapping) else [])
     return zlib.crc32(ascii(parts).encode()).to_bytes(4, "big")
 
 
@@ -434,13 +456,35 @@ def _enum_conflict(own: type, members: dict[str, Any]) -> SerializationError | N
     return None
 
 
-def may_update(cls: type, class_id: str | None, *, is_from_actor: bool) -> bool:
+def may_update(
+    cls: type, class_id: str | None, attributes: Mapping[str, Any], *, is_from_actor: bool
+) -> bool:
     """Return whether the pickle with this id may replace the attributes of a complete class."""
     if load.kind:
         return False
     if cls not in rebound or class_id in (None, _cloudpickle()._get_or_create_tracker_id(cls)):
         return True
-    return not (is_from_actor or cls in _pinned or issubclass(cls, Enum))
+    if is_from_actor:
+        return False
+    if cls not in _pinned and not issubclass(cls, Enum):
+        return True
+    if cls not in (compared := _compared_with(class_id)):
+        compared.add(cls)
+        own, sent = _pinned.get(cls) or _code_of(vars(cls)), _code_of(attributes)
+        # In a cycle of the pickle, a function has no variables yet.
+        if any(own[name] != sent[name] for name in own.keys() & sent.keys()):
+            _log.warning(
+                "zray: an actor with a journal has received another version of the class %s, and"
+                " runs its own version instead. Call zray.upgrade() to give it the new one",
+                cls.__qualname__,
+            )
+    return False
+
+
+@lru_cache
+def _compared_with(_class_id: str) -> WeakSet[type]:
+    """Return the classes whose code was compared with that of a received class."""
+    return WeakSet()
 
 
 @cache

@@ -97,7 +97,9 @@ def set_class_state(cls: type[Any], state: tuple[Any, ...]) -> None:
     if history is None:
         history = _History(is_local=cls in bindings.rebound, skeleton=vars(cls))
         history = _histories.setdefault(cls, history)
-    elif history.is_local or not bindings.may_update(cls, class_id, is_from_actor=is_from_actor):
+    elif history.is_local or not bindings.may_update(
+        cls, class_id, attributes, is_from_actor=is_from_actor
+    ):
         return
     if history.is_local:
         return

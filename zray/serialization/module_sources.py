@@ -7,6 +7,8 @@ syntax trees are equal, so comments and formatting do not count.
 The source is read at the import, because the file may be edited at any later time. A *pinned*
 module is imported from a given text instead of its file. The user's modules are those outside the
 standard library and site-packages, and the package of an actor's class wherever it is installed.
+
+A reload and a load by path read the real file, unless a recovery repeats them with the stored code.
 """
 
 from __future__ import annotations
@@ -17,19 +19,19 @@ import importlib.util
 import io
 import linecache
 import os
-import site
 import sys
 import warnings
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import CodeType
+from types import CodeType, ModuleType
 
+from zray.host.source_finder import SourceFile, SourceFinder, find_after, is_installed, texts
 from zray.host.stdlib_patches import patch
 from zray.protocol.packing import packb, unpackb
-from zray.protocol.version import PYTHON
 
 from . import sources, stored_code
 
@@ -41,7 +43,7 @@ _get_code = SourceFileLoader.get_code
 
 @dataclass(frozen=True)
 class Source:
-    """The text of one module. The name has a suffix ":FILE" if it was loaded by its path."""
+    """The text of one module. The name has a suffix ":FILE" for a reload or a load by path."""
 
     name: str
     path: str
@@ -109,8 +111,8 @@ def source_of(module: str) -> Source | None:
     return _read(module, getattr(sys.modules.get(module), "__file__", None) or "")
 
 
-class ModuleSources:
-    """The sources of one process. It is also the meta path finder of the pinned modules."""
+class ModuleSources(SourceFinder):
+    """The sources of one process, and the import hook that selects them."""
 
     def __init__(self) -> None:
         self.known: dict[str, Source] = {}
@@ -119,42 +121,80 @@ class ModuleSources:
         """The number of updates of `known`."""
         self.copy_of: Callable[[str], str | None] = lambda _path: None
         """Returns the file in the job's snapshot whose text replaces that of a file, if any."""
-        self.on_load: Callable[[Source], None] | None = None
-        """Called for each of the user's modules that this process is about to run."""
+        self.write_copy: Callable[[Source], str] = lambda source: source.path
+        """Returns a new file with a stored text."""
+        self.on_load: Callable[[Source, bool], None] | None = None
+        """Called with each module that is about to run, and True for a reload or a load by path."""
         self._pinned: dict[str, Source] = {}
+        self._stored: dict[str, Source] = {}
         self._packages: set[str] = set()
-        self._is_journaled = False
+        self._is_journaled = self._is_recovering = False
+
+    def _is_own(self, name: str, path: str, /) -> bool:
+        is_kept = name in self._pinned or name.partition(".")[0] in self._packages
+        return is_kept or not is_installed(path) or self.copy_of(path) is not None
+
+    def _select(self, name: str, path: str, *, is_reload: bool) -> SourceFile:
+        pinned = self._pinned.get(name)
+        if is_reload:
+            text = self._load_file(name, path).text
+        else:
+            text = pinned.text if pinned else _text_of(self.copy_of(path) or path)
+        self._add(source := Source(name, path, text))
+        texts[os.path.abspath(path)] = text
+        if self.on_load is not None and pinned is None:
+            self.on_load(source, is_reload)
+        return self._file_with(source)
+
+    def _load_file(self, module: str, path: str) -> Source:
+        """Return and record the text for a reload or a load by path."""
+        name = _by_path(module, path)
+        stored = self._stored.get(name) or self._stored.get(module)
+        if self._is_recovering and stored and _by_path(module, stored.path) == name:
+            source = Source(name, path, stored.text)
+        else:
+            source = _read(name, path) or Source(name, path, _text_of(path))
+        self._add(source)
+        return source
+
+    def _file_with(self, source: Source) -> SourceFile:
+        """Return the module's own file if that has the text, and otherwise a copy."""
+        if source == _read_file(source.name, source.path, source.path):
+            linecache.cache.pop(source.path, None)
+            return SourceFile(source.path, source.text)
+        _show_in_inspect(source)
+        copy = self.copy_of(source.path)
+        if copy is None or _text_of(copy) != source.text:
+            copy = self.write_copy(source)
+        return SourceFile(copy, source.text)
 
     def install(self) -> None:
+        """Also patch the standard loader, because a load by path calls no import hook."""
+        super().install()
+
         def get_code(loader: SourceFileLoader, module: str) -> CodeType | None:
-            return self._load(loader, module)
+            path = os.fspath(loader.path)
+            if module.partition(".")[0] == "zray" or not self._is_own(module, path):
+                return _get_code(loader, module)
+            source = self._load_file(module, path)
+            if self.on_load is not None:
+                self.on_load(Source(module, path, source.text), True)
+            return self._file_with(source).compile(loader)
 
         patch("importlib.machinery.SourceFileLoader.get_code", get_code)
 
-    def _load(self, loader: SourceFileLoader, module: str) -> CodeType | None:
-        path, package = os.fspath(loader.path), module.partition(".")[0]
-        name = _name_of(module, path)
-        if (source := self._pinned.pop(name, None)) is not None:
-            self._add(source)
-            return loader.source_to_code(source.text, path)
-        copy = self.copy_of(path)
-        is_foreign = copy is None and is_installed(path) and package not in self._packages
-        if package == "zray" or is_foreign:
-            return _get_code(loader, module)
-        self._add(source := Source(name, path, loader.get_data(copy or path)))
-        if copy is not None and source != _read_file(name, path, path):
-            _show_in_tracebacks(source)
-            code: CodeType | None = loader.source_to_code(source.text, path)
-        elif _is_newer_than_bytecode(path):
-            code = loader.source_to_code(source.text, path)
-        else:
-            code = _get_code(loader, module)
-        if self.on_load is not None:
-            self.on_load(source)
-        return code
+    @contextmanager
+    def recovering(self) -> Generator[None]:
+        """Give the reloads and the loads by path of the stored code their stored texts."""
+        outer, self._is_recovering = self._is_recovering, True
+        try:
+            yield
+        finally:
+            self._is_recovering = outer
 
     def _add(self, source: Source) -> None:
-        earlier, self.known[source.name] = self.known.get(source.name, source), source
+        earlier = self.known.get(source.name, self._pinned.pop(source.name, source))
+        self.known[source.name] = source
         self.changes += 1
         if self._is_journaled:
             source.store()
@@ -200,8 +240,11 @@ class ModuleSources:
 
     def edited(self) -> list[Source]:
         """Return the current text of each module that was edited after this process had read it."""
-        held = (self._pinned | self.known).values()
-        pairs = [(each, _read(each.name, each.path)) for each in held]
+        held = self._pinned | self.known
+        # A reloaded module follows its real file, which its second entry stands for.
+        reloaded = {(name.partition(":")[0], held[name].text) for name in held if ":" in name}
+        latest = (each for each in held.values() if (each.name, each.text) not in reloaded)
+        pairs = [(each, _read(each.name, each.path)) for each in latest]
         return [new for old, new in pairs if new is not None and not old.is_same_code(new)]
 
     def pin(self, stored: Sequence[Source]) -> bool:
@@ -210,11 +253,10 @@ class ModuleSources:
         if not all(each.is_same_code(held.get(each.name, each)) for each in stored):
             return False
         for each in stored:
+            self._stored[each.name] = each
             if each.name not in self.known:
-                self._pinned[each.name] = each
                 self._add(each)
-        if self not in sys.meta_path:
-            sys.meta_path.insert(0, self)
+                self._pinned[each.name] = each
         return True
 
     def forget(self, name: str) -> None:
@@ -227,41 +269,47 @@ class ModuleSources:
             del self.known[name]
             sys.modules.pop(name, None)
 
-    def find_spec(self, name: str, *_where: object) -> ModuleSpec | None:
+    def _find(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None
+    ) -> ModuleSpec | None:
         """Find a pinned module, or a namespace package above one, even if its file is gone."""
+        spec = find_after(self, name, path, target)
         if (source := self._pinned.get(name)) is not None:
-            path = _locate(name)
-            is_there = os.path.basename(path) == os.path.basename(source.path)
-            return importlib.util.spec_from_file_location(name, path if is_there else source.path)
-        if any(each.startswith(f"{name}.") for each in [*self._pinned]) and not _find(name):
+            file = spec.origin or "" if spec else ""
+            is_there = os.path.basename(file) == os.path.basename(source.path)
+            return importlib.util.spec_from_file_location(name, file if is_there else source.path)
+        if spec is None and any(each.startswith(f"{name}.") for each in [*self._pinned]):
             return ModuleSpec(name, None, is_package=True)
-        return None
+        return spec
 
 
 imported = ModuleSources()
 
 
-def _name_of(module: str, path: str) -> str:
-    file = os.path.basename(path)
-    is_usual = file in ("__init__.py", f"{module.rpartition('.')[2]}.py")
-    return module if is_usual else f"{module}:{file}"
+def _by_path(module: str, path: str) -> str:
+    return f"{module}:{os.path.basename(path)}"
 
 
 def _read(name: str, path: str) -> Source | None:
-    """Return the text that an import of this path would get."""
-    return _read_file(name, path, (path and imported.copy_of(path)) or path)
+    """Return the text that a load would get. Only an import prefers the snapshot to the file."""
+    real = _read_file(name, path, path) if ":" in name else None
+    return real or _read_file(name, path, (path and imported.copy_of(path)) or path)
 
 
 def _read_file(name: str, path: str, text_path: str) -> Source | None:
     try:
-        with open(text_path, "rb") as file:
-            return Source(name, path, file.read())
+        return Source(name, path, _text_of(text_path))
     except OSError:
         return None
 
 
-def _show_in_tracebacks(source: Source) -> None:
-    """Give linecache a text that differs from its file. It keeps an entry that has no time."""
+def _text_of(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def _show_in_inspect(source: Source) -> None:
+    """inspect finds a class through `__file__`. linecache keeps an entry that has no time."""
     lines = io.StringIO(importlib.util.decode_source(source.text)).readlines()
     linecache.cache[source.path] = len(source.text), None, lines, source.path
 
@@ -270,9 +318,7 @@ def _find(name: str) -> ModuleSpec | None:
     """Find a module as an import would, but without running the packages above it."""
     package, _dot, last = name.rpartition(".")
     if not package:
-        finders = (each for each in sys.meta_path if not isinstance(each, ModuleSources))
-        specs = (each.find_spec(name, None) for each in finders if hasattr(each, "find_spec"))
-        return next(filter(None, specs), None)
+        return find_after(imported, name, None)
     parent = _find(package)
     if parent is None or parent.submodule_search_locations is None:
         return None
@@ -282,15 +328,6 @@ def _find(name: str) -> ModuleSpec | None:
 def _locate(name: str) -> str:
     spec = _find(name)
     return spec.origin or "" if spec is not None and spec.has_location else ""
-
-
-def _is_newer_than_bytecode(path: str) -> bool:
-    """Python's own check misses an edit within the same second that keeps the file's size."""
-    try:
-        cached = importlib.util.cache_from_source(path)
-        return os.stat(path).st_mtime_ns >= os.stat(cached).st_mtime_ns
-    except OSError:
-        return False
 
 
 def is_users_class(cls: type) -> bool:
@@ -305,14 +342,3 @@ def is_library(package: str) -> bool:
         return False
     path = vars(module).get("__file__") or next(iter(vars(module).get("__path__", ())), None)
     return is_installed(path) if path else package in sys.stdlib_module_names
-
-
-def is_installed(path: str) -> bool:
-    return "-packages/" in path or path.startswith(_library_directories())
-
-
-@cache
-def _library_directories() -> tuple[str, ...]:
-    # sysconfig would add 6 ms to each init().
-    extensions = os.path.join(sys.base_exec_prefix, sys.platlibdir, f"python{PYTHON}")
-    return (os.path.dirname(os.__file__), extensions, *site.getsitepackages())
