@@ -43,10 +43,10 @@ from zray.protocol.runtime_env import (
     PY_EXECUTABLE_CWD,
     ScriptModules,
     expand_variables,
+    other_python_of,
     parts_of,
     setup_timeout_s,
 )
-from zray.protocol.version import PYTHON
 
 from . import entry_script
 from .preload import PreloadedModules, import_module
@@ -253,13 +253,9 @@ def _in_own_environment(stored: list[str]) -> list[str]:
     """
     program = [*takewhile(lambda entry: not _is_standard_library(entry), stored)]
     own = [*dropwhile(lambda entry: not _is_standard_library(entry), _OWN_PATH)]
-    libraries = [*filter(_is_standard_library, stored)]
-    is_same_python = any(entry.endswith(f"/python{PYTHON}") for entry in libraries)
-    rest = [
-        entry
-        for entry in stored[len(program) :]
-        if entry not in libraries and (is_same_python or os.path.basename(entry) not in _INSTALLED)
-    ]
+    rest = [entry for entry in stored if not _is_standard_library(entry)]
+    if other_python_of(stored):
+        rest = [entry for entry in rest if os.path.basename(entry) not in _INSTALLED]
     return [*dict.fromkeys([*program, *own, *rest])]
 
 

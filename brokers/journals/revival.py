@@ -39,7 +39,7 @@ from zray.protocol.journal_records import (
 )
 from zray.protocol.packing import unpackb
 from zray.protocol.roles import Role
-from zray.protocol.runtime_env import IS_REVIVED
+from zray.protocol.runtime_env import IS_REVIVED, other_python_of
 from zray.protocol.specs import encode_actor
 
 from ..actor_manager.manager import Actor, Start
@@ -471,9 +471,16 @@ class Revival:
             if record and record.state != ENDED and policy.is_usable(record, store.holder):
                 await self._on_journal_missing(store, attempts, seen, record)
             return
-        if source.state == ENDED:  # A foreign copy, which only a new creation resumes.
-            ended = source._replace(holders=(store.holder,))
-            await self.catalog.swap(key, seen, ended)
+        holders = source.holders if source is record else (store.holder,)
+        python = other_python_of(source.job.get("path", ())) if source.state != ENDED else ""
+        if python and not source.is_durable:  # A failed start would discard its state.
+            attempts.problem = f"it needs a node with Python {python}; {delete_advice(source)}"
+            return
+        if python and policy.has_other_bytecode(await self._class_of(store, source)):
+            self._log_once(f"{source.label} has a class of Python {python}: create it again")
+            source = source._replace(state=ENDED)
+        if source.state == ENDED:  # Only a new creation resumes it.
+            await self.catalog.swap(key, seen, source._replace(holders=holders))
             return
         # The old job belongs to a dead node, so the actor gets a new one that has no driver.
         job = external_process_id(node.node_id, node.random_bytes(4))
@@ -486,6 +493,12 @@ class Revival:
         attempts.problem = ""
         if claimed is not None:
             self._create_actor(store, attempts, claimed)
+
+    async def _class_of(self, store: JournalStore, record: JournalRecord) -> bytes | None:
+        code = store.read_code(record.actor).get(record.class_id)
+        if code is None and (cluster := self._node.cluster) is not None:
+            code, _job = await cluster.gcs.tables.get_function(record.class_id, record.job["job"])
+        return code
 
     async def _on_journal_missing(
         self, store: JournalStore, attempts: _Attempts, seen: Snapshot, record: JournalRecord

@@ -36,6 +36,19 @@ add() {
 add torch==2.13.0
 add --no-deps -r tests/libraries/requirements.txt
 add stable-baselines3==2.9.2 transformers==5.27.1
+
+# tests/cluster/test_other_python.py needs zray in another minor version of Python.
+other="$root/.venv-other"
+install_other_python() {
+  local version
+  version=$("$python" -c 'import sys; print("3.13" if sys.version_info[1] == 12 else "3.12")')
+  { [ -x "$other/bin/python" ] || timeout 300 micromamba create --quiet --yes \
+    --override-channels -c conda-forge --prefix "$other" "python=$version" pip; } &&
+    "$other/bin/python" -m pip install --quiet --disable-pip-version-check \
+      --constraint "$versions" --editable . &&
+    "$other/bin/python" -m compileall -q zray brokers actors
+}
+install_other_python || say "micromamba could not install a second Python: its tests will be skipped."
 wait
 # Compile the modules that the tests use, before any test's time limit runs.
 "$python" -c "import stable_baselines3, torch._dynamo, transformers.models.gpt2.modeling_gpt2"

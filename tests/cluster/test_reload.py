@@ -44,8 +44,8 @@ def address(request, own_nodes):
         yield cluster.address
 
 
-def run(folder, address, program):
-    source = BEGIN + f"ADDRESS = {address!r}\n" + textwrap.dedent(program)
+def run(folder, address, program, begin=BEGIN):
+    source = begin + f"ADDRESS = {address!r}\n" + textwrap.dedent(program)
     (folder / "main.py").write_text(source)
     command = [sys.executable, "main.py"]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=50)
@@ -138,6 +138,108 @@ def test_a_job_that_reloads_nothing_keeps_its_workers(tmp_path, address):
         assert get(pid.remote()) == before
     """
     assert not run(tmp_path, address, program)
+
+
+@pytest.mark.slow
+def test_a_reload_and_a_load_by_path_in_a_worker_read_the_real_file(tmp_path, address):
+    program = """
+        import importlib.util, runpy, pricing
+        zray.init(ADDRESS)
+        def search():
+            for value in (2, 3):
+                write(value)
+                spec = importlib.util.spec_from_file_location("pricing", "pricing.py")
+                spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+                assert module.fee() == runpy.run_path("pricing.py")["fee"]() == value
+                assert pricing.fee() == value - 1
+                assert importlib.reload(pricing).fee() == value
+        get(zray.remote(search).remote())
+    """
+    assert not run(tmp_path, address, program)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("load", ["importlib.reload(__import__('pricing'))", "by_path()"])
+def test_a_replay_loads_the_text_of_the_first_run(tmp_path, address, load):
+    program = f"""
+        import importlib.util
+        zray.init(ADDRESS)
+        def by_path():
+            spec = importlib.util.spec_from_file_location("pricing", "pricing.py")
+            spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+            return module
+        class Till:
+            fees = ()
+            def sell(self): self.fees += ({load}.fee(),)
+            def read(self): return self.fees
+        till = zray.remote(recovery="replay")(Till).remote()
+        for value in (2, 3, 4):
+            get([till.sell.remote(), till.sell.remote()])
+            write(value)
+            zray.kill(till, no_restart=False)
+        assert (fees := get(till.read.remote())) == (1, 1, 2, 2, 3, 3), fees
+    """
+    assert not run(tmp_path, address, program)
+
+
+KERNEL = """
+import importlib.resources, numba, pathlib
+assert pathlib.Path(__file__).with_name("data").exists()
+assert (importlib.resources.files(__name__) / "data").is_file()
+@numba.njit(cache=True)
+def scale(x):
+    return x * 2.0
+"""
+
+
+@pytest.mark.slow
+def test_a_snapshot_and_a_stored_module_leave_the_caches_of_the_file_alone(tmp_path, address):
+    (tmp_path / "kernel").mkdir()
+    (tmp_path / "kernel/data").touch()
+    (tmp_path / "kernel/__init__.py").write_text(KERNEL)
+    program = """
+        zray.init(ADDRESS)
+        class Model:
+            def step(self): self.value = __import__("kernel").scale(1.0)
+            def read(self): return self.value
+        options = {"recovery": "replay", "runtime_env": {"preload": ["numba"]}}
+        model = zray.remote(**options)(Model).remote()
+        __import__("kernel").scale(1.0)  # A checkpoint would follow a slow call.
+        get(model.step.remote())
+        file = pathlib.Path("kernel/__init__.py")
+        file.write_text(file.read_text().replace("2.0", "300.0"))
+        zray.kill(model, no_restart=False)
+        assert get(model.read.remote()) == 2
+        get(model.step.remote())
+    """
+    run(tmp_path, address, program)
+    run(tmp_path, address, "import kernel; assert kernel.scale(1.0) == 300", begin="")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("steps", "has_bytecode", "warning"),
+    [
+        ("import rates, zray; rates.RATE = 5", False, ""),
+        ("import zray; edit(); import rates; os.utime('rates.py')", False, ""),
+        ("edit(); import rates, zray", True, ""),
+        ("import zray, rates; edit()", False, "the module rates was edited"),
+        ("import rates; edit(); import zray", True, "the module rates was edited"),
+        ("import rates, zray; edit()", False, "import zray before it"),
+    ],
+)
+def test_only_an_edit_after_the_import_is_named(tmp_path, own_nodes, steps, has_bytecode, warning):
+    (tmp_path / "rates.py").write_text("RATE = 1")
+    program = f"""
+        import os, pathlib, sys
+        sys.dont_write_bytecode = {not has_bytecode}
+        def edit(): pathlib.Path("rates.py").write_text("RATE = abs(2)")
+        {steps}
+        zray.init(ADDRESS, num_cpus=1)
+    """
+    # The slow import ends the clock tick in which the process has started.
+    printed = run(tmp_path, "local", program, begin="import numpy\n")
+    assert warning in printed if warning else not printed
 
 
 @pytest.mark.slow

@@ -99,8 +99,20 @@ assert (got := zray.get(peers[0].read.remote())) == [RELEASE] * 4, got
 """
 
 
-def test_everything_stored_is_bound_to_the_next_release(place):
-    lines = [line for release in (1, 2) for line in run(place, SHOP.format(release=release))]
+CRASH = """
+import contextlib, os, psutil
+zray.get(shop.fee.remote())  # The stored code must replay a call.
+children = psutil.Process().children(recursive=True)
+for stop in (psutil.Process.suspend, psutil.Process.kill):
+    for child in children:
+        with contextlib.suppress(psutil.NoSuchProcess): stop(child)
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("end", ["", CRASH], ids=["clean stop", "crash"])
+def test_everything_stored_is_bound_to_the_next_release(place, end):
+    lines = run(place, SHOP.format(release=1) + end) + run(place, SHOP.format(release=2))
     tokens = [int(line.split()[1]) for line in lines if line.startswith("token")]
     assert tokens[:2] == [1, 2]
     assert 2 < tokens[2] < tokens[3] < 10
@@ -161,6 +173,34 @@ def test_a_renamed_class_is_an_error_until_it_has_an_alias(place):
             place, RENAMED.format(name=name, members=members, alias=alias), address=str(place.node)
         )
         assert [line for line in lines if line.startswith("result")] == [f"result {expected}"] * 2
+
+
+RULE = """
+def fee(): return 1
+@dataclasses.dataclass
+class Rule:
+    step: int = 2
+    rate, uses = 3, 0
+    def apply(self, extra=4): Rule.uses += 7; return fee() + 5
+"""
+CELLS = f"""
+import dataclasses, sys, zray
+sys.stderr = sys.stdout
+exec(RULE := {RULE!r})
+class Till:
+    def quote(self, rule): return (rule or Rule()).apply()
+till = zray.remote(recovery="state")(Till).remote()
+for text in (RULE, "\\n" + RULE, *(RULE.replace(old, "9") for old in sys.argv[1])):
+    exec(text)
+    zray.get([till.quote.remote(Rule()) for _ in range(3)])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("edits", ["", *"12345"])
+def test_each_edit_of_an_arguments_class_that_the_actor_does_not_run_is_named(place, edits):
+    lines = run(place, CELLS, edits)
+    assert ["another version of the class Rule" in line for line in lines] == [True] * len(edits)
 
 
 class Sessions:

@@ -109,6 +109,26 @@ def test_other_machines_import_the_current_modules_of_a_script(machines):
 
 
 @pytest.mark.long
+def test_a_machine_without_the_drivers_file_loads_the_snapshot_and_names_a_reload(machines):
+    head, worker, _laptop = machines
+    for name in ("plugin.py", "absent.py", "stale.py"):
+        head.write(name, "VALUE = 1")
+    worker.write("stale.py", "VALUE = 0")
+    program = """
+        import importlib.util, absent, stale
+        def look():
+            spec = importlib.util.spec_from_file_location("plugin", "plugin.py")
+            spec.loader.exec_module(plugin := importlib.util.module_from_spec(spec))
+            return [each.VALUE for each in (plugin, *map(importlib.reload, (absent, stale)))]
+        zray.init()
+        assert get(on("worker", look).remote()) == [1, 1, 0]
+    """
+    head.write("main.py", script(program))
+    output = head.run("python", "main.py")
+    assert "absent on worker has no file to reload" in output
+    assert "stale on worker is reloaded from" in output
+
+
 def test_modules_work_beside_preload_and_a_working_dir_and_can_be_switched_off(machines):
     head, worker, _laptop = machines
     head.write("model.py", "import os\nPID = os.getpid()")

@@ -39,7 +39,7 @@ class SourceFile(NamedTuple):
 
     def compile(self, loader: SourceFileLoader) -> CodeType | None:
         """Return code that names this file, because numba keys its cache by a function's file."""
-        if self.path == loader.path and not _is_newer_than_bytecode(self.path):
+        if self.path == loader.path and not _may_have_stale_bytecode(self.path):
             return _get_code(loader, loader.name)
         return loader.source_to_code(self.text, self.path)
 
@@ -111,11 +111,11 @@ def find_after(
     return None
 
 
-def _is_newer_than_bytecode(path: str) -> bool:
+def _may_have_stale_bytecode(path: str) -> bool:
     """Python's own check misses an edit within the same second that keeps the file's size."""
     try:
-        cached = cache_from_source(path)
-        return os.stat(path).st_mtime_ns >= os.stat(cached).st_mtime_ns
+        cached_at = os.stat(cache_from_source(path)).st_mtime
+        return cached_at <= os.stat(path).st_mtime < int(cached_at) + 1
     except OSError:
         return False
 

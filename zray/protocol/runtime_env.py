@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from .limits import ENVIRONMENT_SETUP_S
+from .version import PYTHON
 
 ENVIRONMENT_VARIABLE = "ZRAY_ENVIRONMENT"
 JOB_ENV_VARIABLE = "ZRAY_JOB_RUNTIME_ENV"
@@ -139,6 +140,13 @@ def parts_of(variables: Mapping[str, str]) -> dict[str, Any]:
     text = variables.get(ENVIRONMENT_VARIABLE)
     parts: dict[str, Any] = {} if text is None else json.loads(text)
     return parts
+
+
+def other_python_of(path: Sequence[str]) -> str:
+    """Return the minor version whose standard library a sys.path has, or "" if it is this one."""
+    found = (re.search(r"/python3(\d+)t?\.zip$", str(entry)) for entry in path)
+    version = next((f"3.{each[1]}" for each in found if each), PYTHON)
+    return "" if version == PYTHON else version
 
 
 def preload_of(variables: Mapping[str, str]) -> list[str]:

@@ -179,16 +179,17 @@ class Shop:
     def fee():
         return RATE + 5
 @functools.cache
-def table():
+def table(size=7):
     return 6
+SCALE = RATE * 8
 """
 
 
-@pytest.mark.parametrize("old", ["", *"23456"])
+@pytest.mark.parametrize("old", ["", *"2345678"])
 def test_an_edit_between_the_import_and_the_snapshot_is_named(project, caplog, old):
     text, new, is_named = EARLY, old and "9", bool(old)
     write(project, "early.py", text=text)
-    importlib.import_module("early")
+    importlib.import_module("early").LIMIT = 0  # An assignment is no edit.
     write(project, "early.py", text=text.replace(old, new, 1))
     try:
         JobModules({}, takes_snapshots=True)
