@@ -180,7 +180,7 @@ def fee(): return 1
 @dataclasses.dataclass
 class Rule:
     step: int = 2
-    rate, uses = 3, 0
+    rates, uses = {"tea": 3}, 0
     def apply(self, extra=4): Rule.uses += 7; return fee() + 5
 """
 CELLS = f"""

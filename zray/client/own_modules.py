@@ -69,7 +69,11 @@ def autoreloaded(since: float) -> dict[str, str]:
     It patches the functions of most modules in place, without an import.
     """
     magics = getattr(getattr(ipython(), "magics_manager", None), "registry", {})
-    if (reloader := getattr(magics.get("AutoreloadMagics"), "_reloader", None)) is None:
+    reloader: Any = getattr(magics.get("AutoreloadMagics"), "_reloader", None)
+    if not (hasattr(reloader, "modules_mtimes") and hasattr(reloader, "failed")):
+        if "AutoreloadMagics" in magics:
+            text = "zray cannot follow this IPython's %autoreload: call importlib.reload() instead"
+            warnings.warn(text, stacklevel=1)
         return {}
     files = {}
     for name, modified in reloader.modules_mtimes.copy().items():

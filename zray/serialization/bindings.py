@@ -18,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
+import json
 import logging
 import os
 import pickle
@@ -99,7 +100,7 @@ rebound: WeakSet[Any] = WeakSet()
 """The classes and functions that the pickle of another one has been bound to."""
 unlabelled_names: dict[str, str] = {}
 """The names of the classes that a journal has stored without a Label, by cloudpickle's ids."""
-_pinned: WeakKeyDictionary[type, dict[Any, set[str]]] = WeakKeyDictionary()
+_pinned: WeakKeyDictionary[type, dict[str, set[int]]] = WeakKeyDictionary()
 """The code of each pinned class, before its actor could assign to any variable."""
 _scopes = itertools.count()
 
@@ -293,36 +294,40 @@ def code_checksums(cls: type) -> set[int]:
 
     They detect an edit in a notebook, which has no file. Line numbers and cell names do not count.
     """
-    parts = (part for each in reachable_from(cls) for part in _parts_of(each))
-    return {zlib.crc32(ascii(part).encode()) for _name, part in parts}
+    parts: list[Any] = []
+    for each in (each for each in reachable_from(cls) if each.__module__ == "__main__"):
+        if type(each) is FunctionType:
+            parts.append(_without_positions(each.__code__))
+            values = _globals_and_defaults(each)
+        else:
+            values = {name: value for name, value in vars(each).items() if name[:2] != "__"}
+        parts += [(each.__qualname__, *pair) for pair in values.items() if _is_constant(pair[1])]
+    return {zlib.crc32(ascii(part).encode()) for part in parts}
 
 
-def _parts_of(definition: Any) -> Iterator[tuple[Any, Any]]:
-    """Yield a name and a value for the bytecode and each constant of a definition of __main__."""
-    if definition.__module__ != "__main__":
-        return
-    values: dict[Any, Any]
-    if type(definition) is FunctionType:
-        yield definition.__code__.co_qualname, _without_positions(definition.__code__)
-        names = _cloudpickle()._extract_code_globals(definition.__code__)
-        values = {name: definition.__globals__.get(name) for name in names}
-        values |= dict(enumerate(definition.__defaults__ or ())) | (definition.__kwdefaults__ or {})
-    else:
-        values = {name: value for name, value in vars(definition).items() if name[:2] != "__"}
-    for name, value in values.items():
-        if _is_constant(value):
-            yield (definition.__qualname__, name), (definition.__qualname__, name, value)
+def _globals_and_defaults(function: FunctionType) -> dict[Any, Any]:
+    names = _cloudpickle()._extract_code_globals(function.__code__)
+    values = {name: function.__globals__.get(name) for name in names}
+    return values | dict(enumerate(function.__defaults__ or ())) | (function.__kwdefaults__ or {})
 
 
-def _code_of(attributes: Mapping[str, Any]) -> dict[Any, set[str]]:
-    """Index the constants and methods of a class, and the functions that those use, by name."""
-    own = ((name, value) for name, value in attributes.items() if name[:2] != "__")
-    code: dict[Any, set[str]] = {name: {ascii(each)} for name, each in own if _is_constant(each)}
-    methods = {name: each for name, each in attributes.items() if type(each) is FunctionType}
-    code["<methods>"] = {name for name, each in methods.items() if each.__module__ == "__main__"}
-    for function in reachable_from(*attributes.values(), skipped=(type,)):
-        for name, part in _parts_of(function):
-            code.setdefault(name, set()).add(ascii(part))
+def _code_of(attributes: Mapping[str, Any]) -> dict[str, set[int]]:
+    """Hash the methods and the plain data of a class, and those of its helpers, by name."""
+    parts = [(name, value) for name, value in attributes.items() if name[:2] != "__"]
+    for method, each in attributes.items():
+        if type(each) is FunctionType and each.__module__ == "__main__":
+            parts.append(("<methods>", method))
+    for each in reachable_from(*attributes.values(), skipped=(type,)):
+        if each.__module__ != "__main__":
+            continue
+        name, values = each.__code__.co_qualname, _globals_and_defaults(each).items()
+        parts.append((f"{name}()", ascii(_without_positions(each.__code__))))
+        parts += [(f"{name}.{key}", value) for key, value in values if value is not None]
+    code: dict[str, set[int]] = {}
+    for name, value in parts:
+        with contextlib.suppress(TypeError, ValueError, RecursionError):  # It is no plain data.
+            checksum = hash(json.dumps(value, sort_keys=True))
+            code.setdefault(name, set()).add(checksum)
     return code
 
 
