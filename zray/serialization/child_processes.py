@@ -13,7 +13,6 @@ import multiprocessing
 import pickle
 import sys
 from functools import cache
-from multiprocessing.context import get_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any
@@ -49,8 +48,7 @@ def _reduce(_pickler: Any, value: Any) -> Any:
         from .inspect import pickling_error
 
         raise pickling_error({name: value}, f"{name}, which a child needs,", error) from error
-    is_starting = get_spawning_popen() is not None  # Such a child has no parent_process() yet.
-    return _load, (name if main_module.received.get(name) is value else "", data, is_starting)
+    return _load, (name if main_module.received.get(name) is value else "", data)
 
 
 class _MainGlobals:
@@ -77,10 +75,11 @@ def _pickler_class() -> Any:
     return ChildPickler
 
 
-def _load(name: str, data: bytes, is_starting: bool = False) -> Any:
+def _load(name: str, data: bytes) -> Any:
     """Return this process's definition with this name, or else load the one in `data`."""
     definition = main_module.received.get(name)
     if definition is None:
+        is_starting = getattr(multiprocessing.current_process(), "_inheriting", False)
         if is_starting or multiprocessing.parent_process() is not None:
             install()  # The child sends instances back, and may start children of its own.
         current = dict(_main_globals)
