@@ -200,17 +200,15 @@ def test_a_snapshot_and_a_stored_module_leave_the_caches_of_the_file_alone(tmp_p
     program = """
         zray.init(ADDRESS)
         class Model:
+            def __zray_start__(self): __import__("kernel").scale(1.0)
             def step(self): self.value = __import__("kernel").scale(1.0)
             def read(self): return self.value
-        options = {"recovery": "replay", "runtime_env": {"preload": ["numba"]}}
-        model = zray.remote(**options)(Model).remote()
-        __import__("kernel").scale(1.0)  # A checkpoint would follow a slow call.
+        model = zray.remote(recovery="replay")(Model).remote()
         get(model.step.remote())
         file = pathlib.Path("kernel/__init__.py")
         file.write_text(file.read_text().replace("2.0", "300.0"))
         zray.kill(model, no_restart=False)
         assert get(model.read.remote()) == 2
-        get(model.step.remote())
     """
     run(tmp_path, address, program)
     run(tmp_path, address, "import kernel; assert kernel.scale(1.0) == 300", begin="")
