@@ -26,7 +26,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         "zray.interrupts*",
     ),
     ("zray.protocol*", "zray.exceptions", "zray.compat.legacy_arguments"),
-    ("zray.alias", "zray.alias.activation", "zray.alias.variables"),
+    ("zray.alias", "zray.alias.activation", "zray.alias.variables", "zray.host.source_finder"),
     (
         *("zray.session*", "zray.options*", "zray.serialization*", "zray.store*"),
         *("zray.compat.fingerprint", "zray.compat.legacy_calls", "zray.compat.legacy_checkpoint"),
