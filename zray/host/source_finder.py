@@ -87,7 +87,7 @@ class _Loader(SourceFileLoader):
         super().__init__(name, path)
         self._select = select
 
-    def get_code(self, _name: str) -> CodeType | None:
+    def get_code(self, fullname: str) -> CodeType | None:
         return self._select().compile(self)
 
     def __reduce__(self) -> tuple[type, tuple[str, str]]:
