@@ -79,7 +79,7 @@ class Activations:
     def _has_background_work(self, key: ActiveKey) -> bool:
         """Return whether an idle key has work that its next activation would not start again."""
         tasks = key.activation and key.activation.tasks
-        has_task = any(tasks.values()) if tasks else False
+        has_task = any(each.is_of_call for each in tasks.values()) if tasks else False
         return has_task or any(each in self._session.timers for each in key.hook_timers)
 
     def label(self, key: bytes) -> str:
@@ -198,7 +198,7 @@ class Activations:
                 if timer.tick:  # A tick in the mailbox would activate the key again.
                     self._executor.dispatcher.cancel(self._session.process, timer.tick, False)
         if key.activation is not None:
-            key.activation.cancel_tasks()
+            key.activation.cancel_tasks(self._store.instance_class, key.value)
             key.activation = None
         self._set_state(key, None)
         key.value, key.transient, key.stored, key.hook_timers = None, None, {}, []

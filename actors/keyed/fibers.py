@@ -15,7 +15,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 from contextlib import contextmanager
-from contextvars import Context
+from contextvars import Context, copy_context
 from functools import partial
 from math import inf
 from types import FrameType
@@ -30,7 +30,7 @@ from zray.protocol.ids import task_number_of
 from zray.session.reference_counter import RefKey
 
 from .hub import Hub
-from .turn import ActiveKey, Turn, current_activation
+from .turn import ActiveKey, KeyTask, Turn, current_activation
 
 _IDLE_MAX = knobs.rebuilds(64, tiny=1)
 """The number of idle fibers that are kept for later turns."""
@@ -129,11 +129,14 @@ class Fibers:
         if turn is not None and asyncio.iscoroutine(coroutine):
             options.pop("eager_start", None)  # Only the hub may switch to a fiber.
             coroutine = _TaskBody(self, turn, partial(self.drive, coroutine), coroutine)
+        if options.get("context") is None:
+            options["context"] = copy_context()
         task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **options)
         if activation is not None:
             tasks = activation.tasks = activation.tasks or {}
             is_of_call = self.turn is not None and self.turn.is_journaled
-            tasks[task] = tasks.get(asyncio.current_task(loop) or task, is_of_call)
+            parent = tasks.get(asyncio.current_task(loop) or task)
+            tasks[task] = KeyTask(parent.is_of_call if parent else is_of_call, options["context"])
             task.add_done_callback(tasks.pop)
         return task
 
@@ -303,6 +306,10 @@ class _TaskBody(Coroutine[Any, Any, Any]):
     @property
     def parked(self) -> Parked | None:
         return None if self._fiber is None else self._fibers.parked.get(self._fiber)
+
+    @property
+    def __wrapped__(self) -> Any:
+        return self._inner or self.cr_await
 
     @property
     def cr_await(self) -> Any:

@@ -9,6 +9,7 @@ from zray.client.task_context import Execution, ExecutionInfo
 from zray.session.routes import HeldCalls
 
 from ..actor_call import ActorCall
+from ..methods.background_work import shared_tasks
 from ..methods.batches import members_of
 from ..methods.mailbox import CallId, Mailbox
 from ..recovery.attempts import call_id_of
@@ -53,6 +54,14 @@ class Generators(NamedTuple):
     has_cached_gaussian: bool
 
 
+class KeyTask(NamedTuple):
+    """An asyncio task that the code of a key has created."""
+
+    is_of_call: bool
+    """Whether a call has started it, and not __zray_start__."""
+    variables: Context
+
+
 class Activation:
     """The context variables, asyncio tasks and RNG state of a key that is loaded in memory."""
 
@@ -61,17 +70,23 @@ class Activation:
     is_seeded = False
     """Whether the key may have seeded them, so that they are stored with its state."""
     stored_generators: Generators | None = None
-    tasks: dict[Task[Any], bool] | None = None
-    """Its asyncio tasks, each with whether a call has started it, and not __zray_start__."""
+    tasks: dict[Task[Any], KeyTask] | None = None
     is_undone = False
     """Whether its changes will never commit, so that its code must send nothing more."""
 
     def __init__(self, variables: Context) -> None:
         self.variables = variables
 
-    def cancel_tasks(self) -> None:
-        for task in [*(self.tasks or ())]:
-            task.cancel()
+    def cancel_tasks(self, cls: type, value: Any) -> None:
+        """Cancel its tasks, except those of a client that other keys share."""
+        if not self.tasks:
+            return
+        shared = shared_tasks(self.tasks, cls, value)
+        for task, record in [*self.tasks.items()]:
+            if task not in shared:
+                task.cancel()
+            elif shared[task]:  # It may go on sending calls for the other keys.
+                record.variables.run(current_activation.set, None)
 
 
 current_activation: ContextVar[Activation | None] = ContextVar("zray_activation", default=None)

@@ -362,7 +362,7 @@ class TurnRunner:
     def undo(self, turn: Turn) -> None:
         """Keep a turn that will not commit, and the tasks of its key, from sending anything."""
         turn.activation.is_undone = True
-        turn.activation.cancel_tasks()
+        turn.activation.cancel_tasks(self._executor.store.instance_class, turn.key.value)
         if (effects := turn.effects) is not None:
             self._executor.hooks.cancel_held(effects, [*effects.held], "its sender was undone")
 

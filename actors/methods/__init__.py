@@ -26,12 +26,15 @@ The life of an actor:
     exit_requests.py       makes sys.exit() end the actor, even if the exception is caught
     background_work.py     the asyncio tasks and threads that run beside the calls
     background_errors.py   reports the exceptions of such tasks
+    references.py          follows references from running code and from globals
 
 Changes of code:
     upgrade.py             the worker's side of zray.upgrade() and of other reloads
     code_changes.py        the progress of one change
     versions.py            the class that a journaled actor runs, and its sources
     quiescence.py          brings an async or threaded actor to rest
+    consumers.py           finds the consumers of queues that have items in progress
+    init_rerun.py          runs __init__ again without a change of the state
     resources.py           finds the attributes that cannot move to another process
     handover.py            the checkpoint with which an actor without a journal moves
 """

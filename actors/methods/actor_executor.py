@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from zray import errors
 from zray.client.handover import BRIEF_S, Ending
@@ -102,6 +103,7 @@ class ActorExecutor:
         self._initializing: dict[IncarnationId, ActorEnd | None] = {}
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
         self._gc_at = 0.0
+        self._task_watchers = WeakValueDictionary[int, BackgroundErrors]()
         self._upgrades = Upgrades(context)
         self._system_methods: dict[str, Callable[..., Any]] = {
             "__zray_checkpoint__": lambda instance: _recovery_of(instance).request_checkpoint(),
@@ -557,6 +559,9 @@ class ActorExecutor:
 
     def _on_stopped(self, instance: Instance) -> None:
         """End an actor that runs no call and will start none."""
+        for reference in self._task_watchers.valuerefs() if instance.info.tasks else ():
+            if (watcher := reference()) is not None:
+                watcher.report_remaining(instance.info)
         change, instance.code_changes.next = instance.code_changes.next, None
         if change is not None and instance.value is not None:
             self._reload(instance, change, has_served=True)
@@ -576,7 +581,8 @@ class ActorExecutor:
 
     def watch_tasks(self, loop: asyncio.AbstractEventLoop) -> None:
         """Report the failed background tasks of a loop, and apply the restart policy to them."""
-        BackgroundErrors(loop, self._report_task, self._crash_for_task)
+        watcher = BackgroundErrors(loop, self._report_task, self._crash_for_task)
+        self._task_watchers[id(watcher)] = watcher
 
     def _instance_of(self, failure: TaskFailure) -> Instance | None:
         instances = [*self.instances.values(), *self.creating.values()]

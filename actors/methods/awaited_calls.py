@@ -2,26 +2,27 @@
 
 A call may wait in zray.get(), await a reference, or wait for asyncio tasks, threads and futures
 that do. This module reads those links from stacks and futures when it is asked, so a wait costs
-nothing. It follows only the waits that no timeout ends and that need all their parts. Anything that
-it does not know counts as a wait that will end.
+nothing. It follows only the waits that nothing else can end: no timer, no cancellation by another
+task, and no failure of a sibling. Anything that it does not know counts as a wait that will end.
 """
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import gc
 import sys
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from functools import cached_property
-from inspect import isasyncgen
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
 from zray.client.core_worker import CoreWorker
 from zray.client.task_context import Execution
+from zray.refs import ObjectRef
 from zray.session.reference_counter import RefKey
+
+from .references import callers_of, coroutines_of, frames_of, reachable, usable_by
 
 
 def has_thread(running: Execution) -> bool:
@@ -35,24 +36,61 @@ class AwaitedObjects:
 
     def __init__(self, runtime: CoreWorker) -> None:
         self._runtime = runtime
-        self._timed: dict[asyncio.AbstractEventLoop, set[object]] = {}
+        self._timed: dict[asyncio.AbstractEventLoop, Container[int]] = {}
+        self._cancellers: dict[asyncio.AbstractEventLoop, dict[int, list[int]]] = {}
 
     def of(self, running: Execution) -> set[RefKey]:
         """Return the objects that a call needs."""
-        found, seen = set[RefKey](), set[int]()
-        stack: list[Any] = [running.task or _Thread(running.thread)]
-        while stack:
-            each = stack.pop()
-            if type(each) in (int, bytes):
-                found.add(each)
-            elif (identity := each.ident if type(each) is _Thread else id(each)) not in seen:
-                seen.add(identity)
-                stack += self._parts_of(each)
-        return found
+        return self._needed_by(running.task or _Thread(running.thread), frozenset(), {})
+
+    def needs_task(self, waiter: asyncio.Task[Any], task: asyncio.Task[Any]) -> bool:
+        """Return whether one task would wait for ever if another one did."""
+        return b"" in self._needed_by(waiter, frozenset(), {id(task): {b""}})
+
+    def _needed_by(
+        self, awaited: Any, path: frozenset[int], known: dict[int, set[RefKey]]
+    ) -> set[RefKey]:
+        """Search depth-first. `path` has the ids of the waiters, and `known` the results by id."""
+        if type(awaited) in (int, bytes):
+            return {awaited}
+        identity = awaited.ident if type(awaited) is _Thread else id(awaited)
+        path |= {identity}
+        if identity not in known and len(path) < sys.getrecursionlimit() // 2:
+            found = known[identity] = set()
+            for part in self._parts_of(awaited):
+                if asyncio.isfuture(part) and part.done():
+                    continue
+                if not (needed := self._needed_by(part, path, known)):
+                    found.clear()  # That part may raise, which ends the wait for the others.
+                    break
+                found |= needed
+        if not (found := known.get(identity, set())) or not isinstance(awaited, asyncio.Task):
+            return found
+        # A cancellation cannot interrupt a blocking wait.
+        is_blocking = asyncio.current_task(awaited.get_loop()) is awaited and b"" not in found
+        return found if is_blocking or not self.may_be_cancelled(awaited, path) else set()
+
+    def may_be_cancelled(self, task: asyncio.Task[Any], waiters: Container[int]) -> bool:
+        """Return whether a timer refers to a task, or a task other than these may cancel it."""
+        loop: Any = task.get_loop()
+        if not isinstance(loop, asyncio.BaseEventLoop):
+            return True  # The timers of uvloop are invisible.
+        if loop not in self._timed:
+            timers = [*cast("Any", loop)._scheduled]
+            self._timed[loop] = reachable(each for each in timers if not each.cancelled())
+            cancellers = self._cancellers[loop] = {}
+            for other in asyncio.all_tasks(loop):
+                own = (each for each in coroutines_of(other) if "cancel" in each[1].f_code.co_names)
+                for target in usable_by(own):
+                    cancellers.setdefault(target, []).append(id(other))
+        others = self._cancellers[loop].get(id(task), ())
+        return id(task) in self._timed[loop] or any(each not in waiters for each in others)
 
     def _parts_of(self, awaited: Any) -> Iterable[Any]:
         if type(awaited) is _Thread:
             return self._of_thread(awaited.ident)
+        if isinstance(awaited, ObjectRef):  # asyncio.wait() takes references.
+            return (awaited.key,)
         if awaited is None or awaited.done():
             return ()
         if isinstance(awaited, concurrent.futures.Future):
@@ -68,7 +106,7 @@ class AwaitedObjects:
         if (wait := self._runtime.receiver.awaited.get(thread)) is not None:
             ref_keys, is_strict = wait
             return [*ref_keys] if is_strict else ()
-        for frame in _frames(self._stacks.get(thread)):
+        for frame in callers_of(self._stacks.get(thread)):
             module, name = frame.f_globals.get("__name__"), frame.f_code.co_name
             if not str(module).startswith(("threading", "concurrent.", "asyncio.", "selectors")):
                 break
@@ -83,35 +121,11 @@ class AwaitedObjects:
     def _of_task(self, task: Any) -> Iterable[Any]:
         loop, coroutine = task.get_loop(), task.get_coro()
         if asyncio.current_task(loop) is task:
-            return (_Thread(loop._thread_id),)
+            return (_Thread(getattr(loop, "_thread_id", None)),)
         if (parked := getattr(coroutine, "parked", None)) is not None:  # A key's plain wait.
             return [*parked.ref_keys] if parked.is_strict else ()
-        if task in self._with_timeouts(loop):
-            return ()
-        frame = None
-        while coroutine is not None:
-            if type(coroutine).__name__ == "async_generator_asend":  # No attribute leads inside.
-                generator = next(filter(isasyncgen, gc.get_referents(coroutine)), None)
-                coroutine = getattr(generator, "ag_await", None)
-                continue
-            inner = getattr(coroutine, "cr_frame", None)
-            if inner is not None and inner.f_globals.get("__name__") != "asyncio.locks":
-                frame = inner
-            coroutine = getattr(coroutine, "cr_await", None)
-        return [task._fut_waiter, *(() if frame is None else _members_of(frame))]
-
-    def _with_timeouts(self, loop: Any) -> set[object]:
-        """Return the tasks that a timer will cancel, as asyncio.timeout() and anyio do."""
-        if loop not in self._timed:
-            handles = [each for each in [*getattr(loop, "_scheduled", ())] if not each.cancelled()]
-            owners = [getattr(each._callback, "__self__", None) for each in handles]
-            self._timed[loop] = {
-                task
-                for each in owners
-                for task in (each, getattr(each, "_task", None), getattr(each, "_host_task", None))
-                if isinstance(task, asyncio.Task)
-            }
-        return self._timed[loop]
+        frames = [f for f in frames_of(task) if f.f_globals.get("__name__") != "asyncio.locks"]
+        return (frames and _members_of(frames[-1])) or [task._fut_waiter]
 
     @cached_property
     def _stacks(self) -> dict[int, FrameType]:
@@ -123,7 +137,7 @@ class AwaitedObjects:
         return {
             frame.f_locals["self"].future: (_Thread(thread),)
             for thread, innermost in self._stacks.items()
-            for frame in _frames(innermost)
+            for frame in callers_of(innermost)
             if frame.f_code.co_qualname == "_WorkItem.run" and frame.f_locals.get("self")
         }
 
@@ -137,12 +151,6 @@ class AwaitedObjects:
 class _Thread:
     def __init__(self, ident: int | None) -> None:
         self.ident = ident or 0
-
-
-def _frames(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
 
 
 def _members_of(frame: FrameType) -> Iterable[Any]:

@@ -1,9 +1,9 @@
 """Reports the exceptions of an actor's asyncio tasks that nothing awaits.
 
 asyncio logs such an exception only when the task is collected, and an actor keeps its tasks in
-attributes. A failed task counts as *abandoned* once the call and the task that have created it are
-done, or once it is collected. Only then may it crash the actor. While its creator still runs, that
-may await it later, so the exception is merely reported, after a delay.
+attributes. A failed task counts as *abandoned* once it is collected, or once a grace period has
+passed and no running code can await it. Only then may it crash the actor. An exception that running
+code could await, but does not, is merely reported, and late.
 """
 
 from __future__ import annotations
@@ -11,23 +11,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import inspect
+import gc
+import threading
+import time
 import weakref
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
-from itertools import takewhile
 from typing import Any, NamedTuple, cast
 
-from zray.client.task_context import Execution, ExecutionInfo
+from zray.client.task_context import ExecutionInfo
 from zray.session.routes import sending_key
 
 from .. import current_task
+from .background_work import Origin, origins
+from .references import coroutines_of, package_of, usable_by
 
-_CHECK_S = 0.05
-"""The interval of checks. A task that waits for the failed one has resumed before the first."""
-_REPORT_AFTER_S = 2.0
-_SLOW_CHECK_S = 1.0
+_CHECK_S = 0.1
+_GRACE_S = 2.0
+"""The time in which a later call may begin to await a failed task."""
+_REPORT_AFTER_S = 30.0
+"""The delay of the report of an exception that running code may still await."""
+_SEARCH_OVERHEAD_RATIO = 50
+"""The pause after a search for waiters, as a multiple of its CPU time."""
 
 
 class TaskFailure(NamedTuple):
@@ -47,38 +52,48 @@ class TaskFailure(NamedTuple):
         return found
 
 
-class _Origin(NamedTuple):
-    """The name of a task's coroutine, and the call and the task that have created it."""
-
-    name: str
-    execution: Execution | None
-    parent: weakref.ref[Any] | None
-
-
 class _Failed:
-    """A task whose exception has not been retrieved."""
+    """An exception of a task, which a gather() may take over."""
 
-    def __init__(self, task: Any, origin: _Origin, now: float) -> None:
-        self.task: weakref.ref[Any] = weakref.ref(task)
-        self.origin = origin
+    def __init__(self, task: Any, origin: Origin, now: float) -> None:
+        self.future: weakref.ref[Any] = weakref.ref(task)
+        self.origin, self.failed_at = origin, now
         info = None if origin.execution is None else origin.execution.info
-        error = task._exception
+        error = self.raised = task._exception
         while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
             error = error.exceptions[0]
-        self.raised = task._exception
-        self.key = id(self.raised)
         self.failure = TaskFailure(info, origin.name, error)
-        self.report_at: float | None = now + _REPORT_AFTER_S
-        self.is_collected = False
+        self.traceback = self.raised.__traceback__
+        self.is_collected = self.is_reported = False
 
     @property
-    def may_be_awaited(self) -> bool:
-        _name, execution, parent = self.origin
-        creators = (
-            None if parent is None else parent(),
-            None if execution is None else execution.task,
-        )
+    def is_handled(self) -> bool:
+        """Whether the task has gone, or an await has raised the exception again."""
+        future = self.future()
+        is_raised = self.raised.__traceback__ is not self.traceback
+        return future is None or (is_raised and not future._log_traceback)
+
+    @property
+    def has_running_creator(self) -> bool:
+        parent, execution = self.origin.parent, self.origin.execution
+        creators = (parent() if parent else None, execution.task if execution else None)
         return any(each is not None and not each.done() for each in creators)
+
+
+def _gathers_by_child() -> dict[object, Any]:
+    """Return the future of asyncio.gather() that has each future. No hook sees its creation."""
+    kinds = [each for each in asyncio.Future.__subclasses__() if each is not asyncio.Task]
+    futures = (each for each in gc.get_referrers(*kinds) if type(each) in kinds)
+    return {child: each for each in futures for child in getattr(each, "_children", ())}
+
+
+def _is_in_call(running: asyncio.Task[Any] | None) -> bool:
+    if running is not None and running in origins:
+        return origins[running].is_from_call
+    # In the main thread, the callbacks of __init__ share their Execution with the plain methods.
+    is_main = threading.current_thread() is threading.main_thread()
+    execution = current_task.main if running is None and is_main else current_task.current()
+    return execution is not None and execution.number != 0
 
 
 class BackgroundErrors:
@@ -100,6 +115,8 @@ class BackgroundErrors:
         self._on_abandoned = on_abandoned
         self._failed: dict[int, _Failed] = {}
         """By the id of the exception. An entry ends with its task."""
+        self._is_checking = False
+        self._search_at = 0.0
         self._create_task = loop.create_task
         # A task factory would be replaced by the one that the user's code sets.
         cast("Any", loop).create_task = self._create_watched  # vars() would slow the whole loop.
@@ -112,7 +129,7 @@ class BackgroundErrors:
         if running is not None and (current_task.scope.get() or sending_key.get()):
             current_task.add_branch(running, task)  # Only journaled actors and keys repeat calls.
         name = getattr(coro, "__qualname__", "") or task.get_name()
-        origin = _Origin(name, current_task.current(), parent)
+        origin = origins[task] = Origin(name, current_task.current(), parent, _is_in_call(running))
         task.add_done_callback(partial(self._on_done, origin))
         if origin.execution is not None and (info := origin.execution.info) is not None:
             if info.tasks is None:
@@ -120,50 +137,66 @@ class BackgroundErrors:
             info.tasks.add(task)
         return task
 
-    def _on_done(self, origin: _Origin, task: Any) -> None:
+    def _on_done(self, origin: Origin, task: Any) -> None:
         # exception() would count as a retrieval. An exit has its own path.
         if task._log_traceback and isinstance(task._exception, Exception):
-            failed = _Failed(task, origin, self._loop.time())
-            self._failed[failed.key] = failed
-            self._check_in(_CHECK_S, failed)
-            for outer in self._gathering(task):
-                outer.add_done_callback(partial(self._on_done, origin))
+            self._failed[id(task._exception)] = _Failed(task, origin, self._loop.time())
+            self._check_later()
 
-    def _gathering(self, task: Any) -> Iterator[Any]:
-        """Yield the futures of asyncio.gather() that are about to take over a task's exception.
+    def _check_later(self) -> None:
+        if self._failed and not self._is_checking:
+            self._is_checking = True
+            self._loop.call_later(_CHECK_S, self._check, context=contextvars.Context())
 
-        No hook sees their creation. The task's other callbacks are next in the loop's queue.
-        """
-        ready = getattr(self._loop, "_ready", deque[Any]())
-        handles = (ready[at] for at in range(len(ready)))  # Other threads may append to it.
-        own = takewhile(lambda handle: handle._args and handle._args[0] is task, handles)
-        callbacks = [handle._callback for handle in own]
-        for callback in callbacks:
-            if getattr(callback, "__qualname__", "") == "gather.<locals>._done_callback":
-                outer = inspect.getclosurevars(callback).nonlocals.get("outer")
-                if outer is not None and not outer.done():
-                    callbacks += [each for each, _context in outer._callbacks or ()]
-                    yield outer
+    def _check(self) -> None:
+        self._is_checking, now, due = False, self._loop.time(), list[_Failed]()
+        self._check_later()
+        for failed in [*self._failed.values()]:
+            if failed.is_handled or failed.is_collected:
+                self._close(failed, is_abandoned=failed.is_collected)
+            elif now >= max(failed.failed_at + _GRACE_S, self._search_at):
+                due.append(failed)
+        if due:
+            began = time.thread_time()
+            self._search_waiters(due, now)
+            self._search_at = now + (time.thread_time() - began) * _SEARCH_OVERHEAD_RATIO
 
-    def _check_in(self, delay_s: float, failed: _Failed) -> None:
-        self._loop.call_later(delay_s, self._check, failed, context=contextvars.Context())
+    def _search_waiters(self, due: list[_Failed], now: float) -> None:
+        running = [each for task in asyncio.all_tasks(self._loop) for each in coroutines_of(task)]
+        awaited = usable_by(each for each in running if package_of(each[1]) == "asyncio")
+        usable, gathers = usable_by(running), _gathers_by_child()
+        for failed in due:
+            future = failed.future()
+            while future is not None and future.done() and future in gathers:
+                future = gathers[future]
+            if future is None or not future.done() or id(future) in awaited:
+                continue
+            if not future._log_traceback or future._exception is not failed.raised:
+                self._close(failed, is_abandoned=False)
+            elif id(future) not in usable and not failed.has_running_creator:
+                future.exception()  # Otherwise asyncio would log it again.
+                self._close(failed, is_abandoned=True)
+            elif now >= failed.failed_at + _REPORT_AFTER_S:
+                self._report_once(failed)
 
-    def _check(self, failed: _Failed) -> None:
-        task = failed.task()
-        is_unretrieved = failed.is_collected or (task is not None and task._log_traceback)
-        is_abandoned = failed.is_collected or not failed.may_be_awaited
-        is_due = failed.report_at is not None and self._loop.time() >= failed.report_at
-        if is_unretrieved and failed.report_at is not None and (is_abandoned or is_due):
-            failed.report_at = None
+    def report_remaining(self, info: ExecutionInfo) -> None:
+        """Report the exceptions of an actor that ends during their grace period (any thread)."""
+        for failed in [*self._failed.values()]:
+            is_unretrieved = failed.is_collected or getattr(
+                failed.future(), "_log_traceback", False
+            )
+            if failed.failure.info is info and is_unretrieved:
+                self._report_once(failed)
+
+    def _report_once(self, failed: _Failed) -> None:
+        if not failed.is_reported:
+            failed.is_reported = True
             self._report(failed.failure)
-        if is_unretrieved and not is_abandoned:
-            self._check_in(_SLOW_CHECK_S if failed.report_at is None else _CHECK_S, failed)
-            return
-        if self._failed.get(failed.key) is failed:
-            del self._failed[failed.key]
-        if is_unretrieved:
-            if task is not None:
-                task.exception()  # Otherwise asyncio would log it again.
+
+    def _close(self, failed: _Failed, *, is_abandoned: bool) -> None:
+        del self._failed[id(failed.raised)]
+        if is_abandoned:
+            self._report_once(failed)
             self._on_abandoned(failed.failure)
 
     def _on_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

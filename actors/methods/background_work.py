@@ -7,20 +7,24 @@ again: in __zray_start__, or in __init__ if that has started them before.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
-import sys
 import threading
-from collections.abc import Generator, Iterable, Iterator
-from types import CellType
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import AbstractContextManager
+from inspect import isawaitable, isfunction, ismethod
+from types import CellType, FrameType, coroutine
 from typing import Any, NamedTuple
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
+from zray.client.task_context import Execution
+from zray.interrupts.reentrancy import calls_user_code
+from zray.serialization.module_sources import is_users_class
 from zray.serialization.start_hook import attributes_of, declared_transient
 
+from .consumers import Work, consumed_by
+from .references import coroutines_of, frames_of, global_objects, package_of, reachable
 from .resources import CONTAINERS, PRIMITIVES, is_resource, members_of
 
-Work = asyncio.Task[Any] | threading.Thread
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
@@ -31,6 +35,27 @@ class Construction(NamedTuple):
     work: WeakSet[Work]
     arguments: Arguments
     """The arguments of __init__. The node drops them if the actor cannot restart."""
+
+
+class Origin(NamedTuple):
+    """The name of a task's coroutine, and the call and the task that have created it."""
+
+    name: str
+    execution: Execution | None
+    parent: ref[Any] | None
+    is_from_call: bool
+    """False for the tasks of __init__ and __zray_start__, and for their descendants."""
+
+
+origins = WeakKeyDictionary[object, Origin]()
+
+
+def lineage_of(task: object) -> Iterator[Any]:
+    """Yield a task, the task that has created it, and so on."""
+    while task is not None:
+        yield task
+        origin = origins.get(task)
+        task = origin and origin.parent and origin.parent()
 
 
 def live_work(loops: Iterable[asyncio.AbstractEventLoop | None]) -> set[Work]:
@@ -48,6 +73,16 @@ class ConstructionRecorder:
     def __init__(self) -> None:
         self._loops = [asyncio._get_running_loop()]
         self._before = live_work(self._loops)
+
+    def started(self, value: Any, *, is_shared: bool) -> list[Work]:
+        """Return the new work that is running, without the idle threads of pools."""
+        new = live_work(self._loops) - self._before
+        found = {each for each in new if not is_in_pool(each)}
+        if is_shared:  # Other actors start work too.
+            creator = self._loops[0] and asyncio.current_task()
+            found = {each for each in new if creator in lineage_of(each)}
+            found -= shared_tasks(found, type(value), value).keys()
+        return [*found.union(owned_by(value, new, is_shared=is_shared))]
 
     def finish(self, value: Any, arguments: Arguments, *, is_shared: bool) -> Construction | None:
         """Return what was created meanwhile, or None if it is nothing but data."""
@@ -77,34 +112,73 @@ def owned_by(value: Any, candidates: Iterable[Work], *, is_shared: bool) -> list
         mutable = {*CONTAINERS, *PRIMITIVES} - {tuple}
         marks |= held | {id(each) for each in attributes if type(each) in mutable}
         marks -= {id(each) for each in resources if isinstance(each, asyncio.AbstractEventLoop)}
-    return [
+    owned = [
         each
         for each in candidates
-        if id(each) in held or not marks.isdisjoint(map(id, _variables_of(each, type(value))))
+        if id(each) in held or not marks.isdisjoint(map(id, variables_of(each, type(value))))
     ]
+    shared = shared_tasks(owned, type(value), value) if is_shared else {}
+    return [each for each in owned if each not in shared]
 
 
-def _variables_of(work: Work, cls: type) -> Iterator[Any]:
+def shared_tasks(candidates: Iterable[Work], cls: type, value: Any) -> dict[Work, bool]:
+    """Return the tasks that may serve other instances too, each with whether that is certain.
+
+    It is certain for a task in a global variable or in an attribute of a global object. It is
+    possible for one that runs a method of a global object, or consumes a global queue.
+    """
+    resources = filter(is_resource, attributes_of(value).values())
+    held = {id(member) for each in resources for member in members_of(each)}
+    frames = {
+        task: frame
+        for task in candidates
+        if isinstance(task, asyncio.Task) and id(task) not in held
+        for frame in frames_of(task)[:1]
+        if not isinstance(frame.f_locals.get("self"), cls)
+    }
+    outside = {task: frame for task, frame in frames.items() if package_of(frame) != "asyncio"}
+    if not frames:
+        return {}
+    public = global_objects(cls, (v for each in outside.values() for v in each.f_globals.values()))
+    private = reachable(attributes_of(value).values(), cls)
+
+    def may_be_shared(task: Work, frame: FrameType) -> bool:
+        arguments = map(frame.f_locals.get, frame.f_code.co_varnames[: frame.f_code.co_argcount])
+        if any(isinstance(v.__self__ if ismethod(v) else v, cls) for v in arguments):
+            return False
+        if (client := frame.f_locals.get("self")) is None:
+            return any(id(each) in public for each in consumed_by(task))
+        # A library may keep its client in a global variable of any of its modules.
+        return id(client) in public or not (is_users_class(type(client)) or id(client) in private)
+
+    possible = {task for task, frame in outside.items() if may_be_shared(task, frame)}
+    certain = {task for task in frames if id(task) in public}
+    return {
+        task: not certain.isdisjoint(lineage_of(task))
+        for task in frames
+        if any(each in certain or each in possible for each in lineage_of(task))
+    }
+
+
+def variables_of(work: Work, cls: type) -> Iterator[Any]:
     """Yield the values that work uses, mostly without f_locals, whose copy keeps them alive."""
     found: list[Any] = []
     if isinstance(work, threading.Thread):
-        target = getattr(work, "_target", None)
-        found += (*vars(work).values(), *getattr(work, "_args", ()))
-        found += (getattr(target, "__self__", None), *(getattr(target, "__closure__", None) or ()))
+        for each in [*vars(work).values()]:  # Its target and its arguments are among them.
+            found += (each, *members_of(each), each.__self__ if ismethod(each) else None)
+            found += (each.__closure__ or ()) if isfunction(each) else ()
         # The thread of an executor shows its job only in its stack.
         methods = tuple(f"{base.__qualname__}." for base in cls.__mro__)
-        frame = sys._current_frames().get(work.ident or 0)
-        while frame is not None:
-            if frame.f_code.co_qualname.startswith(methods):
-                found.append(frame.f_locals.get("self"))
-            frame = frame.f_back
+        own = (each for each in frames_of(work) if each.f_code.co_qualname.startswith(methods))
+        found += (each.f_locals.get("self") for each in own)
     else:
-        coroutine: Any = work.get_coro()
-        while hasattr(coroutine, "cr_await"):
-            found += gc.get_referents(coroutine)
-            coroutine = coroutine.cr_await
+        found += gc.get_referents(*(each for each, _frame in coroutines_of(work)))
     for each in found:
         yield from gc.get_referents(each) if type(each) is CellType else (each,)
+
+
+def is_in_pool(work: Work) -> bool:
+    return "concurrent" in map(package_of, frames_of(work))
 
 
 def is_running(work: Work) -> bool:
@@ -117,29 +191,24 @@ def describe(work: Work) -> str:
     return f"asyncio task {getattr(work.get_coro(), '__qualname__', work.get_name())}"
 
 
-@contextlib.contextmanager
-def keeping_attributes(value: Any) -> Generator[None]:
-    """Ignore the calling code's assignments to the attributes that an instance already has.
-
-    __init__ can then run on a restored instance. Restoring the attributes afterwards would lose the
-    changes of the threads and tasks that __init__ has started.
-    """
-    cls: Any = type(value)
-    kept, caller = frozenset(attributes_of(value)), _caller()
-
-    def assign_new(self: Any, name: str, new: Any) -> None:
-        if self is not value or name not in kept or _caller() != caller:
-            cls.__setattr__(self, name, new)
-
-    names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__slots__": ()}
-    guarded = type(cls)(cls.__name__, (cls,), {**names, "__setattr__": assign_new})
-    object.__setattr__(value, "__class__", guarded)
-    try:
-        yield
-    finally:
-        object.__setattr__(value, "__class__", cls)
-
-
-def _caller() -> tuple[int, object]:
-    loop = asyncio._get_running_loop()
-    return threading.get_ident(), loop and asyncio.current_task(loop)
+@coroutine
+@calls_user_code
+def run_in_steps(
+    function: Callable[[], Any], step: Callable[[], AbstractContextManager[None]]
+) -> Generator[Any, Any, None]:
+    """Call a function and await its result, with a context around the code between two awaits."""
+    with step():
+        result = function()
+    if not isawaitable(result):
+        return
+    steps, thrown = result.__await__(), None
+    while True:
+        with step():
+            try:
+                awaited = steps.send(None) if thrown is None else steps.throw(thrown)
+            except StopIteration:
+                return
+        try:
+            thrown = yield awaited
+        except BaseException as error:
+            thrown = error

@@ -7,7 +7,6 @@ So do the numbers of the calls that have run, and callers can therefore resend a
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Sequence
 from functools import partial
 from math import inf
@@ -20,6 +19,7 @@ from zray.journal.checkpoints import ClockMark, Submission
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.rows import ActorStart
+from zray.protocol.specs import ROLLBACK
 from zray.refs import ObjectRef, restore
 from zray.serialization import stored_code
 from zray.serialization.instance_state import StateCodec
@@ -31,10 +31,15 @@ from ..recovery import rng_state
 from ..recovery.object_archive import Ref
 from ..recovery.pending_refs import PendingSubmissions, load_arguments, refs_in
 from ..recovery.sent_calls import SentCalls
-from .background_work import ConstructionRecorder, keeping_attributes
+from .background_work import ConstructionRecorder
+from .code_changes import Reload
+from .init_rerun import rerun_on_blank, rerun_on_state
 from .instance import Instance
 from .timer_clock import TimerClock
 from .versions import ClassVersion
+
+_ON_BLANK = ". The old __init__ has run on a blank instance, which has then got the saved state"
+"""The end of an upgrade's failure that selects the second way to roll back (init_rerun.py)."""
 
 
 class _Snapshot(NamedTuple):
@@ -202,10 +207,15 @@ async def _restore_instance(
             " __init__ nor __zray_start__ to create them again"
         )
     tasks, timers = context.runtime.session.tasks, context.runtime.call_timers
-    first = tasks.next_number
-    with keeping_attributes(value):
-        if inspect.iscoroutine(result := value.__init__(*args, **kwargs)):
-            await result
+    first, changes = tasks.next_number, instance.code_changes
+    rerun = rerun_on_blank if changes.current.failure.endswith(_ON_BLANK) else rerun_on_state
+    started = partial(recorder.started, value, is_shared=context.shared)
+    try:
+        await rerun(value, partial(value.__init__, *args, **kwargs), started)
+    except errors.UserError:
+        if changes.may_roll_back or rerun is rerun_on_blank:
+            raise
+        raise Reload(changes.to(ROLLBACK, failure=changes.current.failure + _ON_BLANK)) from None
     for timer in timers.timers.copy().values():  # The actor still has those of the first run.
         if timer.number >= first and timer.owner is instance.info:
             timers.cancel(timer)

@@ -2,7 +2,8 @@
 
 The upgrade's call is a barrier in the mailbox, and runs in a thread of its own:
 
-1. The calls ahead of the barrier finish. So does background work that nothing would start again.
+1. The calls ahead of the barrier finish. So does background work that nothing would start again,
+   and the consumers of queues finish their items.
 2. A trial shows that the state can be saved. Up to here a failure leaves the actor as it was.
 3. __ray_shutdown__ runs, and the remaining asyncio tasks are cancelled.
 4. The state is saved, with everything that the background work has received until its end.
@@ -12,13 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
-from concurrent.futures import Future
+from collections.abc import Callable, Generator
+from concurrent.futures import Executor, Future
 from typing import Any
 
 from zray import errors
@@ -32,11 +32,22 @@ from zray.serialization.start_hook import UNSET, Transient, attributes_of, has_s
 
 from .. import current_task
 from ..execution_context import ExecutionContext
-from .background_work import Work, describe, is_running, live_work, owned_by
+from .background_work import (
+    describe,
+    is_in_pool,
+    is_running,
+    lineage_of,
+    live_work,
+    origins,
+    owned_by,
+    run_in_steps,
+)
 from .concurrency_groups import GroupLoops
+from .consumers import Work, find_consumers
 from .event_loop import EventLoop
 from .handover import SavedState, codec_of, save_state
 from .instance import Instance
+from .references import frames_of, global_objects, package_of
 from .resources import CONTAINERS, PRIMITIVES, SavedPrimitive, has_ended, held_by_loop, is_resource
 
 _POLL_S = 0.005
@@ -57,6 +68,8 @@ class Quiescence:
     def __init__(self, context: ExecutionContext, instance: Instance, timeout_s: float) -> None:
         self._context, self._instance, self._timeout_s = context, instance, timeout_s
         self._value = instance.value
+        self._dropped: set[Work] = set()
+        """The tasks that were cancelled although they may have had an item in progress."""
         self.failure = ""
         """Set if the actor has stopped, but only the state of the trial could be saved."""
 
@@ -71,6 +84,7 @@ class Quiescence:
             raise NotUpgradableError(
                 f"its {describe(threads[0])} would go on in the shared worker. {_START_ADVICE}"
             )
+        self._await_items()
         trial, substitutes = self._save_while_running(is_restarted=True)
         self._instance.is_stopping = True
         if hook is not None:  # A stop flag that the hook sets must not stop the new loop.
@@ -140,6 +154,25 @@ class Quiescence:
                 f" first, or raise drain_timeout. {_START_ADVICE}"
             )
 
+    def _await_items(self) -> None:
+        def is_idle(find: Callable[[], list[Work]]) -> bool:
+            tasks, blocked = self._on_loops(find, _STOP_S)
+            return not (tasks or blocked or any(self._consumer_threads().values()))
+
+        self._wait(lambda: is_idle(self._busy_tasks), self._timeout_s)
+        # The task of a call may be an endless loop, so it gets less time.
+        self._wait(lambda: is_idle(self._unfinished_tasks), _STOP_S)
+
+    def _await_pools(self) -> None:
+        """Let the executors finish their jobs, which no thread of the actor may show."""
+        pools = [v for v in attributes_of(self._value).values() if isinstance(v, Executor)]
+        for pool in self._unshared(pools):
+            closer = threading.Thread(target=pool.shutdown, name="zray-method", daemon=True)
+            start_thread(closer)
+            closer.join(self._timeout_s)
+            if closer.is_alive():
+                self._warn(f"the unfinished jobs of its {type(pool).__name__} are lost")
+
     # -- Background work -------------------------------------------------------------------------
 
     def _loops(self) -> list[EventLoop]:
@@ -154,9 +187,32 @@ class Quiescence:
     def _own_tasks(self) -> list[Work]:
         return owned_by(self._value, asyncio.all_tasks(), is_shared=self._context.shared)
 
-    def _cancel_tasks(self) -> list[Work]:
+    def _ending_tasks(self) -> list[Work]:
         # In a dedicated worker, no task at all may change the state after it is saved.
-        tasks: list[Any] = self._own_tasks() if self._context.shared else [*asyncio.all_tasks()]
+        return self._own_tasks() if self._context.shared else [*asyncio.all_tasks()]
+
+    def _consumer_threads(self) -> dict[Work, bool]:
+        threads = live_work(())
+        return find_consumers(self._threads() if self._context.shared else threads, threads)
+
+    def _busy_tasks(self, *, with_calls: bool = False) -> list[Work]:
+        """Return the busy consumers, and the tasks that consumers or calls have started."""
+        consumers = find_consumers(self._ending_tasks(), live_work([asyncio.get_running_loop()]))
+        jobs = [
+            task
+            for task in self._own_tasks()
+            if task not in consumers and {*map(package_of, frames_of(task))} != {"asyncio"}
+            if any(each in consumers for each in lineage_of(task))
+            or (with_calls and task in origins and origins[task].is_from_call)
+        ]
+        return jobs + [each for each, is_busy in consumers.items() if is_busy]
+
+    def _unfinished_tasks(self) -> list[Work]:
+        return self._busy_tasks(with_calls=True)
+
+    def _cancel_tasks(self) -> list[Work]:
+        self._dropped.update(self._unfinished_tasks())
+        tasks: list[Any] = self._ending_tasks()
         for task in tasks:
             task.cancel()
         return tasks
@@ -196,10 +252,18 @@ class Quiescence:
         instance, has_returned = self._instance, threading.Event()
         running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.info)
 
+        @contextlib.contextmanager
+        def noting_cancellations() -> Generator[None]:
+            busy: list[Any] = self._busy_tasks()
+            busy = [each for each in busy if not each.cancelling()]
+            try:
+                yield
+            finally:
+                self._dropped.update(each for each in busy if each.cancelling())
+
         @calls_user_code
         async def run_on_loop() -> None:
-            if inspect.isawaitable(result := hook()):
-                await result
+            await run_in_steps(hook, noting_cancellations)
 
         def ended(error: BaseException | None) -> None:
             # A hook that awaits the task which it has cancelled ends with that CancelledError.
@@ -229,6 +293,17 @@ class Quiescence:
         tasks, blocked = self._on_loops(self._cancel_tasks, _STOP_S)
         awaited = [*tasks, *(threads if waits_for_threads else ())]
         self._wait(lambda: not any(map(is_running, awaited)), _STOP_S)
+        if self._dropped:
+            self._warn(
+                f"its {_listed(sorted(map(describe, self._dropped)))} was cancelled, so an item in"
+                " progress may be lost. Mark finished items with task_done() and raise"
+                " drain_timeout, or end that work in __ray_shutdown__"
+            )
+        # An idle consumer loses nothing when it ends with its process.
+        consumers = {} if self._context.shared else self._consumer_threads()
+        if not any(map(is_in_pool, consumers)):
+            self._await_pools()
+        threads = [each for each in {*self._threads(), *consumers} if consumers.get(each, True)]
         if running := [*blocked, *map(describe, filter(is_running, [*tasks, *threads]))]:
             self._warn(
                 f"its {_listed(running)} is still running, and what that receives from now on is"
@@ -238,8 +313,12 @@ class Quiescence:
     def _close_sockets(self) -> None:
         """Free the ports that the new instance needs, because a shared worker lives on."""
         for loop in self._loops()[:1]:
-            for each in held_by_loop(attributes_of(self._value).values()):
+            for each in self._unshared(held_by_loop(attributes_of(self._value).values())):
                 loop.loop.call_soon_threadsafe(each.close)
+
+    def _unshared(self, resources: list[Any]) -> list[Any]:
+        public = global_objects(type(self._value)) if resources and self._context.shared else {}
+        return [each for each in resources if id(each) not in public]
 
     def _warn(self, text: str) -> None:
         print(f"{self._instance.description} is being upgraded, and {text}", file=sys.stderr)

@@ -33,11 +33,11 @@ _SEMAPHORES = (
     *(threading.Semaphore, threading.BoundedSemaphore),
     *(asyncio.Semaphore, asyncio.BoundedSemaphore),
 )
-_QUEUES = (
+QUEUES = (
     *(queue.Queue, queue.LifoQueue, queue.PriorityQueue),
     *(asyncio.Queue, asyncio.LifoQueue, asyncio.PriorityQueue),
 )
-PRIMITIVES = frozenset((*_LOCKS, *_EVENTS, *_SEMAPHORES, *_QUEUES))
+PRIMITIVES = frozenset((*_LOCKS, *_EVENTS, *_SEMAPHORES, *QUEUES))
 
 
 def is_resource(value: Any) -> bool:
@@ -106,10 +106,24 @@ class SavedPrimitive:
             return _new_event, (kind, self._was_set)
         if kind in _SEMAPHORES:
             return kind, (primitive._value,)
-        if kind in _QUEUES:
-            items = primitive.queue if isinstance(primitive, queue.Queue) else primitive._queue
-            return _new_queue, (kind, primitive.maxsize, [*items])
+        if kind in QUEUES:
+            return _new_queue, (kind, primitive.maxsize, _items_of(primitive))
         return _LOCKS[kind], ()
+
+    def load_into(self, new: Any) -> None:
+        """Move the value of an event or the items of a queue into another one."""
+        if type(new) in _EVENTS:
+            (new.set if self._was_set else new.clear)()
+        elif type(new) in QUEUES:
+            while not new.empty():
+                new.get_nowait()
+                new.task_done()
+            for item in _items_of(self._primitive):
+                new.put_nowait(item)
+
+
+def _items_of(items: Any) -> list[Any]:
+    return [*(items.queue if isinstance(items, queue.Queue) else items._queue)]
 
 
 def _new_event(kind: Any, is_set: bool) -> Any:

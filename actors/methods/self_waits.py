@@ -7,7 +7,7 @@ The wait is a deadlock if the waiting code holds something that the call needs:
 - the thread of the call's event loop, if it blocks instead of awaiting.
 
 A thread or an asyncio task that a method has started holds none of these, and may wait, unless
-the method awaits that task.
+the method awaits that task. An await that a timeout or a cancellation may end is no deadlock.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from zray.protocol.method_names import MethodField, group_of
 from zray.session.reference_counter import RefKey
 
 from .. import current_task
+from .awaited_calls import AwaitedObjects
 from .event_loop import EventLoop
 from .instance import Instance
 
@@ -80,12 +81,24 @@ class SelfWaits:
                 is_checked = timeout_s is None or number in (waiter.running.children or ())
                 if is_checked and self._is_blocked(waiter, number, is_blocking=is_blocking):
                     spare -= 1
-                    if spare < 0:
+                    if spare < 0 and (is_blocking or self._is_endless(waiter)):
                         raise _error(waiter, timeout_s, is_blocking=is_blocking)
                     continue
             free -= 1
             if not free:
                 return
+
+    def _is_endless(self, waiter: _Waiter) -> bool:
+        """Return whether nothing but its result can end the await of the calling task."""
+        method, task = waiter.running.task, asyncio.current_task()
+        if task is None:
+            return False
+        method, awaited = method or task, AwaitedObjects(self._actors.context.runtime)
+        if waiter.group is not None:
+            return awaited.needs_task(method, task)
+        # No probe would look at __init__ again after the siblings of this task have ended.
+        both = {id(method), id(task)}
+        return not (awaited.may_be_cancelled(method, both) or awaited.may_be_cancelled(task, both))
 
     def _find_waiter(self, running: Execution) -> _Waiter | None:
         """Return the method or __init__ that is waiting, or None for code that it has started."""
@@ -120,6 +133,8 @@ class SelfWaits:
         call = None if route is None else route.pending.get(number)
         if route is None or call is None or route.identity != instance.info.identity:
             return False
+        if call.deadline is not None and call.deadline != waiter.running.deadline:
+            return False  # The call has a timeout of its own.
         early_cancels = self._actors.dispatcher.callers.early_cancels
         if (session.process, number) in early_cancels or number in session.actors.cancelled:
             return False

@@ -125,6 +125,29 @@ def test_close_runs_every_callback_once_and_counts_the_cancelled_calls(no_leaks:
     assert values[-1] is stuck
 
 
+@pytest.mark.slow
+def test_wait_for_capacity_pauses_a_burst(no_leaks: Snapshot):
+    async def once(_embedded, number):
+        return await echo.remote(number)
+
+    async def twice(embedded, number):
+        for _ in range(2):
+            await embedded.wait_for_capacity()
+            number = await echo.remote(number)
+        return number
+
+    async def main() -> None:
+        async with zray.embed("local", num_cpus=2, max_in_flight=4) as embedded:
+            for handle in (once, twice):
+                handlers = []
+                for number in range(50):
+                    await embedded.wait_for_capacity()
+                    handlers.append(asyncio.create_task(handle(embedded, number)))
+                assert await asyncio.gather(*handlers) == [*range(50)]
+
+    asyncio.run(main())
+
+
 def test_a_drain_in_a_coroutine_delivers_values_and_ends_as_soon_as_all_is_done(no_leaks: Snapshot):
     async def main() -> None:
         async with zray.embed("local", num_cpus=2, max_in_flight=1) as embedded:

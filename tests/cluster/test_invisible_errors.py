@@ -152,6 +152,13 @@ def test_an_exception_that_the_creator_awaits_later_is_not_reported(own_node):
     assert zray.get(feed.identity.remote()) == first
 
 
+def test_an_actor_that_ends_reports_the_exception_that_it_could_have_awaited(own_node):
+    feed = zray.remote(Feed).remote()
+    zray.get(feed.start.remote(KeyError("just before the end")))
+    zray.upgrade(feed, Feed)
+    wait_until(lambda: listed("just before the end"))
+
+
 def test_a_task_that_fails_because_an_upgrade_stops_it_causes_no_crash(own_node):
     class Receiver:
         def __init__(self):

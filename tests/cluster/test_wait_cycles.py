@@ -166,7 +166,32 @@ async def with_wait_for(other):
     return await asyncio.wait_for(other.add.remote(), 4)
 
 
-@pytest.mark.parametrize("wait", [with_timeout, with_asyncio_timeout, with_wait_for])
+async def with_watchdog(other):
+    async def watch(task):
+        await asyncio.sleep(4)
+        task.cancel()
+
+    asyncio.create_task(watch(asyncio.current_task()))  # noqa: RUF006
+    try:
+        return await by_await(other)
+    except asyncio.CancelledError:
+        raise TimeoutError from None
+
+
+async def with_failing_sibling(other):
+    return await asyncio.gather(by_await(other), asyncio.wait_for(asyncio.Future(), 4))
+
+
+ENDING = [with_asyncio_timeout, with_wait_for, with_watchdog, with_failing_sibling]
+
+
+def test_an_await_of_an_own_call_may_end_by_itself(make, tmp_path):
+    actors = {wait: make("state", Async) for wait in ENDING}
+    calls = [actor.pay.remote(wait, actor, tmp_path, 0) for wait, actor in actors.items()]
+    assert all(isinstance(each.future().exception(60), TimeoutError) for each in calls)
+
+
+@pytest.mark.parametrize("wait", [with_timeout, *ENDING])
 def test_a_cycle_with_timeouts_ends_by_those(make, wait, tmp_path):
     failures = outcomes([make("key", class_for(wait)) for _ in "ab"], wait, tmp_path)
     assert any(failures)

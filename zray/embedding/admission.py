@@ -113,7 +113,8 @@ class Admission:
         if not self.has_capacity():
             raise errors.PendingCallsLimitError(
                 f"max_in_flight={self._in_flight_max} calls have no result yet, so this one was not"
-                " sent: take new work only while embedded.has_capacity is true, or raise the limit",
+                " sent. Check embedded.has_capacity or await embedded.wait_for_capacity() directly"
+                " before each call, or raise the limit",
                 limit=self._in_flight_max or 0,
             )
         self._in_flight_bound += 1

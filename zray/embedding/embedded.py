@@ -202,11 +202,15 @@ class Embedded:
         return self._admission.in_flight() if self.is_connected else 0
 
     async def wait_for_capacity(self) -> None:
-        """Return as soon as has_capacity is true, or the session is closing."""
+        """Let the ready tasks run, and return once has_capacity is true or the session is closing.
+
+        It reserves nothing, so only a call that follows without another await is sure to have room.
+        """
 
         def is_ready() -> bool:
             return self.has_capacity or self._is_closing or self._draining is not None
 
+        await asyncio.sleep(0)  # The handler of the previous request has yet to make its call.
         while not is_ready():
             woken: concurrent.futures.Future[None] = concurrent.futures.Future()
             woken.set_running_or_notify_cancel()
