@@ -43,7 +43,8 @@ def consumed_by(work: Work, others: Container[CodeType] = ()) -> dict[Any, set[s
     calls, seen = defaultdict[Any, set[str]](set), {each.f_code for each in frames}
     while stack:
         code, variables = stack.pop()
-        value, queues = None, list[Any]()
+        value: Any = None
+        queues = list[Any]()
         for instruction in dis.get_instructions(code):
             name = instruction.argval
             if instruction.opname in ("LOAD_ATTR", "LOAD_METHOD"):

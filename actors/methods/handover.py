@@ -208,14 +208,25 @@ async def _restore_instance(
         )
     tasks, timers = context.runtime.session.tasks, context.runtime.call_timers
     first, changes = tasks.next_number, instance.code_changes
-    rerun = rerun_on_blank if changes.current.failure.endswith(_ON_BLANK) else rerun_on_state
-    started = partial(recorder.started, value, is_shared=context.shared)
+    failure = changes.current.failure
+
+    @calls_user_code
+    def init() -> Any:
+        return instance.value.__init__(*args, **kwargs)
+
+    def started() -> list[Any]:
+        return recorder.started(instance.value, is_shared=context.shared)
+
+    rerun = rerun_on_blank if failure.endswith(_ON_BLANK) else rerun_on_state
     try:
-        await rerun(value, partial(value.__init__, *args, **kwargs), started)
-    except errors.UserError:
-        if changes.may_roll_back or rerun is rerun_on_blank:
+        await rerun(value, init, started)
+    except errors.UserError as refusal:
+        if failure and rerun is rerun_on_state:
+            raise Reload(changes.to(ROLLBACK, failure=failure + _ON_BLANK)) from None
+        if failure or not has_start_hook(value):
             raise
-        raise Reload(changes.to(ROLLBACK, failure=changes.current.failure + _ON_BLANK)) from None
+        value = instance.value = version.decode(snapshot.state)
+        await rerun_on_blank(value, init, started, refusal)
     for timer in timers.timers.copy().values():  # The actor still has those of the first run.
         if timer.number >= first and timer.owner is instance.info:
             timers.cancel(timer)

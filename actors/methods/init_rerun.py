@@ -2,7 +2,8 @@
 
 rerun_on_state() runs it on the restored instance, ignores its assignments to saved attributes, and
 compares their checksums before and after. A difference fails the upgrade. If the old __init__ fails
-that check too, the rollback uses rerun_on_blank(), which loads the state only afterwards.
+that check too, the rollback uses rerun_on_blank(), which loads the state only afterwards. So
+does a new class that has moved its work to __zray_start__.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from zray.serialization.module_sources import is_users_class
 from zray.serialization.reducers import by_value_pickler, dump_by_value
 from zray.serialization.start_hook import UNSET, attributes_of, set_attributes
 
-from .background_work import run_in_steps, variables_of
+from .background_work import owned_by, run_in_steps, variables_of
 from .consumers import Work
 from .references import reachable
 from .resources import PRIMITIVES, QUEUES, SavedPrimitive, is_resource
@@ -58,12 +59,18 @@ async def rerun_on_state(value: Any, init: Callable[[], Any], started: Started) 
             if users <= work and (users or id(each) in held):
                 del before[name]
         guard.verify(before)
-        _load(value, guard.saved, guard.ignored, held)
+        _Loader(value, held).load(guard.saved, guard.ignored)
 
 
 @calls_user_code
-async def rerun_on_blank(value: Any, init: Callable[[], Any], started: Started) -> None:
-    """Run __init__ without the saved attributes, as at the actor's creation, and put them back."""
+async def rerun_on_blank(
+    value: Any, init: Callable[[], Any], started: Started, refusal: Exception | None = None
+) -> None:
+    """Run __init__ without the saved attributes, as at the actor's creation, and put them back.
+
+    Args:
+        refusal: raised if __init__ creates a resource or starts work.
+    """
     saved = attributes_of(value)
     set_attributes(value, dict.fromkeys(saved, UNSET))
     with _holding_threads(started) as has_returned:
@@ -71,9 +78,13 @@ async def rerun_on_blank(value: Any, init: Callable[[], Any], started: Started) 
             await result
         has_returned.set()
         fresh = attributes_of(value)
+        if refusal is not None and (
+            any(map(is_resource, fresh.values())) or owned_by(value, started(), is_shared=False)
+        ):
+            raise refusal
         saved = {name: each for name, each in saved.items() if not is_resource(fresh.get(name))}
         set_attributes(value, saved)
-        _load(value, saved, fresh, _held_by(started(), value))
+        _Loader(value, _held_by(started(), value)).load(saved, fresh)
 
 
 class _Guard:
@@ -228,15 +239,27 @@ def _held_by(work: Iterable[Work], value: Any) -> dict[int, Any]:
     return reachable((each for one in work for each in variables_of(one, type(value))), type(value))
 
 
-def _load(value: Any, saved: dict[str, Any], fresh: dict[str, Any], held: dict[int, Any]) -> None:
-    """Move saved data into those objects of __init__ that the background work holds.
+class _Loader:
+    """Moves saved data into those objects of __init__ that the background work holds.
 
     The work and the instance would otherwise each use a queue or a dict of their own.
     """
-    merged: dict[int, Any] = {id(value): value}
-    replaced = list[Any]()  # This keeps the ids in use.
 
-    def merge(old: Any, new: Any) -> Any:
+    def __init__(self, value: Any, held: dict[int, Any]) -> None:
+        self._value, self._held = value, held
+        self._merged: dict[int, Any] = {id(value): value}
+        """The object that stands for each saved one, by the id of that."""
+        self._moved: dict[int, Any] = {}
+
+    def load(self, saved: dict[str, Any], fresh: dict[str, Any]) -> None:
+        for name in saved.keys() & fresh.keys():
+            if not self._held.keys().isdisjoint(reachable([fresh[name]], type(self._value))):
+                self._merge(saved[name], fresh[name])
+        moved = {k: self._merged[id(v)] for k, v in saved.items() if id(v) in self._moved}
+        set_attributes(self._value, moved)
+
+    def _merge(self, old: Any, new: Any) -> Any:
+        value, held, merged, merge = self._value, self._held, self._merged, self._merge
         if id(old) in merged or id(old) in held or old is new or type(old) is not type(new):
             return merged.get(id(old), old)
         merged[id(old)] = old
@@ -252,7 +275,7 @@ def _load(value: Any, saved: dict[str, Any], fresh: dict[str, Any], held: dict[i
             return old
         if _fill(new, old):
             merged[id(old)] = new
-            replaced.append(old)
+            self._moved[id(old)] = old
         elif _checksum(new, value) != _checksum(old, value):
             print(
                 f"zray: the background work of {type(value).__name__} has got a new"
@@ -260,12 +283,6 @@ def _load(value: Any, saved: dict[str, Any], fresh: dict[str, Any], held: dict[i
                 file=sys.stderr,
             )
         return merged[id(old)]
-
-    for name in saved.keys() & fresh.keys():
-        if not held.keys().isdisjoint(reachable([fresh[name]], type(value))):
-            merge(saved[name], fresh[name])
-    moved = {*map(id, replaced)}
-    set_attributes(value, {k: merged[id(v)] for k, v in saved.items() if id(v) in moved})
 
 
 def _is_record(value: Any) -> bool:

@@ -111,7 +111,7 @@ def _namespace_of(value: Any) -> dict[str, Any]:
     """Return an object's __dict__ without running a proxy's __getattr__."""
     try:
         return {**object.__getattribute__(value, "__dict__")}
-    except AttributeError:
+    except Exception:  # It has none, or it is a proxy without a target.
         return {}
 
 

@@ -133,8 +133,8 @@ class SelfWaits:
         call = None if route is None else route.pending.get(number)
         if route is None or call is None or route.identity != instance.info.identity:
             return False
-        if call.deadline is not None and call.deadline != waiter.running.deadline:
-            return False  # The call has a timeout of its own.
+        if call.deadline is not None:
+            return False  # The deadline ends the wait.
         early_cancels = self._actors.dispatcher.callers.early_cancels
         if (session.process, number) in early_cancels or number in session.actors.cancelled:
             return False

@@ -123,7 +123,8 @@ class Upgrades:
         if not changes.may_roll_back:
             return None
         self._context.load_error = None
-        self._context.report_failure(instance.class_name, error)
+        if type(error) is not errors.UserError or error.__cause__:  # A refusal needs no traceback.
+            self._context.report_failure(instance.class_name, error)
         failure = _reason(one_line(error))
         if changes.current.is_pending:
             return changes.to(ROLLBACK, failure=failure)

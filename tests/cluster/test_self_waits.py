@@ -124,6 +124,8 @@ def test_a_wait_that_can_end_is_allowed() -> None:
     assert get(actor.run.remote(lambda own: len(zray.wait([own.one.remote(), task.remote()])[0])))
     assert get(actor.run.remote(lambda own: zray.wait([own.one.remote()], timeout=0)[0])) == []
     get(actor.run.remote(get_cancelled))
+    with pytest.raises(zray.errors.DeadlineExceededError):
+        get(actor.run.remote(lambda own: zray.get(own.one.options(timeout=0.1).remote())))
     assert get(make(Serial, max_concurrency=2).run.remote(get_one)) == 1
     assert get(make(Async).awaits.remote()) == 1
     for cls in (Serial, Async):

@@ -95,6 +95,10 @@ CHANGES = {
 )
 def test_an_init_that_would_change_the_state_fails_the_upgrade(prepare, isolation):
     class Hooked:
+        def __init__(self, prepare):
+            if prepare is not in_pool:
+                prepare(self)
+
         async def __zray_start__(self):
             self.task = asyncio.create_task(count(self.ticks))
 

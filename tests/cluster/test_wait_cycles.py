@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import inspect
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -120,7 +121,7 @@ def assert_one_deadlock(actors, wait, folder):
 
 
 def class_for(wait):
-    return Async if asyncio.iscoroutinefunction(wait) else Plain
+    return Async if inspect.iscoroutinefunction(wait) else Plain
 
 
 @pytest.mark.parametrize(
