@@ -301,6 +301,9 @@ class WorkerLoop(Worker):
         start = with_new_executor(start)
         exit_requests.install()
         self.runtime.allow_pipelining()
+        if start.spec.is_async and self.actors.loop is None:
+            self.context.expose_resources(start.spec.resources, start.gpus)
+            self.context.import_preload(start.class_id)
         if start.spec.isolation == "shared":
             if not self.context.shared:
                 self.context.shared = True

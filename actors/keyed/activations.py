@@ -16,7 +16,9 @@ from zray.serialization.instance_state import EncodedState
 from zray.serialization.routing_keys import unpack_key
 from zray.serialization.start_hook import run_start_hook
 
+from ..methods.consumers import Work
 from ..methods.mailbox import Mailbox
+from ..methods.unfinished_work import unfinished_tasks
 from .database import GENERATORS, slot_of, state_in, state_row
 from .timers import KeyTimer
 from .turn import ActiveKey, Turn
@@ -70,7 +72,7 @@ class Activations:
             key = next(iter(self.keys.values()))
             if key.is_busy or self._has_background_work(key):
                 self.keys.move_to_end(key.packed)
-            elif key.transient is not None and hasattr(key.value, "__ray_shutdown__"):
+            elif self.needs_last_turn(key):
                 self._executor.unload_in_turn(key)
             else:
                 self.unload(key)
@@ -80,7 +82,23 @@ class Activations:
         """Return whether an idle key has work that its next activation would not start again."""
         tasks = key.activation and key.activation.tasks
         has_task = any(each.is_of_call for each in tasks.values()) if tasks else False
-        return has_task or any(each in self._session.timers for each in key.hook_timers)
+        has_timer = any(each in self._session.timers for each in key.hook_timers)
+        return has_task or has_timer or bool(self.unfinished_tasks(key, with_open_ended=True))
+
+    def unfinished_tasks(self, key: ActiveKey, *, with_open_ended: bool) -> list[Work]:
+        if key.activation is None or not (tasks := key.activation.tasks):
+            return []
+        return unfinished_tasks(
+            key.value,
+            [each for each in tasks if not each.done()],
+            with_open_ended=with_open_ended,
+            is_of_call=lambda task: tasks[task].is_of_call,
+        )
+
+    def needs_last_turn(self, key: ActiveKey) -> bool:
+        """Return whether a key has a hook to run, or has had tasks whose changes may be unsaved."""
+        had_tasks = key.activation is not None and key.activation.tasks is not None
+        return key.transient is not None and (had_tasks or hasattr(key.value, "__ray_shutdown__"))
 
     def label(self, key: bytes) -> str:
         try:

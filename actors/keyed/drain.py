@@ -28,6 +28,7 @@ class Drain:
     """One change of code."""
 
     def __init__(self, now: float, pause_s: float, *, may_give_up: bool) -> None:
+        self.began_at = now
         self._pause_s, self._pause_end = pause_s, now + pause_s
         self._end = now + pause_s * _PAUSES_PER_UPGRADE if may_give_up else float("inf")
         self._slow: set[int] = set()

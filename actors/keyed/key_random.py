@@ -13,12 +13,15 @@ runs again, it starts from that state.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from ..recovery import rng_state
 from ..recovery.attempts import Attempts
 from .database import GENERATORS
-from .shard_store import ShardStore
 from .turn import Activation, Generators, Turn
+
+if TYPE_CHECKING:
+    from .shard_store import ShardStore
 
 _AT_LOAD, _AT_CALL = "the global generators", "the global generators of an active key"
 """The sequences for a turn that loads its key, whose hooks may seed them, and for any other."""

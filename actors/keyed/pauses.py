@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from zray.protocol.limits import UPGRADE_DRAIN_S
 
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
+from ..methods.consumers import Work
 from ..methods.mailbox import CallId
+from ..methods.unfinished_work import OPEN_ENDED_S, POLL_S, warn_of_cancelled
 from ..recovery.recorded_clocks import monotonic as _now
 from .drain import Drain, Step
 from .key_methods import UNLOAD
@@ -97,7 +100,8 @@ class Pauses:
     def advance(self, drain: Drain) -> None:
         """Take the next step of a change of code. The shard has just committed."""
         executor, was_paused = self._executor, drain.is_paused
-        step = drain.step(_now(), self._open_calls.open_keys.keys(), has_turns=bool(executor.turns))
+        is_busy = bool(executor.turns) or (was_paused and self._awaits_tasks(drain))
+        step = drain.step(_now(), self._open_calls.open_keys.keys(), has_turns=is_busy)
         if step in (Step.PAUSE, Step.GO_ON):
             executor.hub.at(drain.due_at, executor.run_soon)
             if was_paused and step is Step.GO_ON:
@@ -106,8 +110,9 @@ class Pauses:
                 self._resume()
             return
         idle = [key for key in executor.activations.keys.values() if key.turn is None]
-        started = [key for key in idle if hasattr(key.value, "__ray_shutdown__")]
+        started = [key for key in idle if executor.activations.needs_last_turn(key)]
         if step is Step.CHANGE and started and not executor.waits.interleaving.is_exclusive:
+            warn_of_cancelled(executor.instance.description, self._tasks(with_open_ended=True))
             for key in started:
                 executor.unload_in_turn(key)
             return
@@ -119,6 +124,17 @@ class Pauses:
             executor.stop_if_ended()
         self._begin_drain()
         self._resume()
+
+    def _tasks(self, *, with_open_ended: bool) -> Iterator[Work]:
+        """Yield the unfinished tasks of the idle keys."""
+        activations = self._executor.activations
+        for key in [each for each in activations.keys.values() if each.turn is None]:
+            yield from activations.unfinished_tasks(key, with_open_ended=with_open_ended)
+
+    def _awaits_tasks(self, drain: Drain) -> bool:
+        if is_busy := any(self._tasks(with_open_ended=_now() < drain.began_at + OPEN_ENDED_S)):
+            self._executor.hub.at(_now() + POLL_S, self._executor.run_soon)
+        return is_busy
 
     def describe_open_calls(self) -> str:
         """Return why the code can't change yet, or ""."""

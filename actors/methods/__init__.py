@@ -29,6 +29,7 @@ The life of an actor:
     references.py          follows references from running code and from globals
 
 Changes of code:
+    unfinished_work.py     the asyncio tasks that an upgrade lets finish
     upgrade.py             the worker's side of zray.upgrade() and of other reloads
     code_changes.py        the progress of one change
     versions.py            the class that a journaled actor runs, and its sources

@@ -18,6 +18,8 @@ from threading import Thread
 from types import CodeType, FunctionType
 from typing import Any
 
+from zray.serialization.start_hook import attributes_of
+
 from .references import frames_of, is_users_module, package_of
 from .resources import CONTAINERS, QUEUES, members_of
 
@@ -90,6 +92,25 @@ def find_consumers(candidates: Iterable[Work], everything: Collection[Work]) -> 
         return awaited is None or not awaited.empty()
 
     return {each: is_busy(each, queues) for each, queues in consumers.items()}
+
+
+def holds_batch(work: Work, value: Any) -> bool:
+    """Return whether a consumer has items in a local list that it will read again.
+
+    The lists of the instance `value` do not count, because an upgrade saves them.
+    """
+    saved = {*map(id, attributes_of(value).values())}
+    for frame in (each for each in frames_of(work) if is_users_module(package_of(each))):
+        variables = frame.f_locals.items()
+        lists = {k for k, v in variables if type(v) is list and v and id(v) not in saved}
+        lists -= {*frame.f_code.co_varnames[: frame.f_code.co_argcount]}
+        for each in dis.get_instructions(frame.f_code):
+            if each.offset > frame.f_lasti and each.opname.startswith(("LOAD_FAST", "STORE_FAST")):
+                names = each.argval if type(each.argval) is tuple else (each.argval,)
+                if each.opname.startswith("LOAD") and lists.intersection(names):
+                    return True
+                lists.discard(names[0])
+    return False
 
 
 def _is_between_polls(work: Work) -> bool:

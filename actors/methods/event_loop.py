@@ -14,6 +14,7 @@ import concurrent.futures
 import contextlib
 import threading
 from collections.abc import Callable, Coroutine, Iterable
+from contextvars import copy_context
 from typing import Any, cast
 
 from zray.client.actor_client import STREAMING
@@ -293,6 +294,9 @@ class EventLoop:
             method = instance.methods.get(call.method) or instance.find_method(call)
             if method is not None and (method.asynchronous or call.returns == STREAMING):
                 self._tasks[call] = self.create_unwatched(self._run(instance, group, method, call))
+            elif instance.variables:
+                copy_context().run(self._run_with_variables, instance, call)
+                finished = call
             else:
                 self._run_inline(instance, call)
                 finished = call
@@ -304,6 +308,11 @@ class EventLoop:
             self.loop.stop()
         elif not self._flushing and (context.outbound.unsent or context.values.pinned):
             self.flush_soon()
+
+    def _run_with_variables(self, instance: Instance, call: ActorCall) -> None:
+        instance.load_variables()
+        self._run_inline(instance, call)
+        instance.save_variables()
 
     def _run_inline(self, instance: Instance, call: ActorCall) -> None:
         """Run a synchronous method without an asyncio task, which would often cost more."""
@@ -324,6 +333,8 @@ class EventLoop:
             await asyncio.sleep(0)  # An eager task factory would recurse through a backlog.
         running = Execution(call.client, call.number, method.label, instance.info)
         running.task = self._tasks[call]
+        if instance.variables:
+            instance.load_variables()
         current_task.local.set(running)
         try:
             may_skip = call.deadline or call.members or call.is_cancelled

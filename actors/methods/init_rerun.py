@@ -17,7 +17,6 @@ import types
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator, Iterable
 from enum import Enum
-from functools import partial
 from typing import Any
 
 from xxhash import xxh3_128_intdigest
@@ -136,8 +135,11 @@ class _Guard:
             return caller is self._init and self._is_in_step
 
         def read(target: Any, name: str) -> Any:
-            if is_from_init(target, name) and name not in self._read:
-                self._read |= self.checksums([name])
+            if is_from_init(target, name):
+                if type(saved := self.saved[name]) in QUEUES and saved.full():
+                    raise _changed(name)  # A put() would block for ever, before any check.
+                if name not in self._read:
+                    self._read |= self.checksums([name])
             return cls.__getattribute__(target, name)
 
         def assign(target: Any, name: str, new: Any) -> None:
@@ -146,14 +148,6 @@ class _Guard:
             else:
                 cls.__setattr__(target, name, new)
 
-        def put(name: str, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-            if self._is_in_step and _caller() is self._init:  # A full queue would block it.
-                raise _changed(name)
-            return original(*args, **kwargs)
-
-        queues = {each: name for name, each in self.saved.items() if type(each) in QUEUES}
-        for each, name in queues.items():
-            each.put = partial(put, name, each.put)
         names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__slots__": ()}
         hooks = {"__getattribute__": read, "__setattr__": assign}
         object.__setattr__(value, "__class__", type(cls)(cls.__name__, (cls,), names | hooks))
@@ -167,8 +161,6 @@ class _Guard:
             ) from error
         finally:
             object.__setattr__(value, "__class__", cls)
-            for each in queues:
-                del each.put
 
 
 def _changed(name: str) -> errors.UserError:

@@ -9,6 +9,7 @@ import inspect
 import pickle
 import threading
 from collections.abc import Callable, Coroutine, Mapping
+from contextvars import ContextVar, copy_context
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
@@ -146,6 +147,7 @@ class Instance:
         "system_methods",
         "transient",
         "value",
+        "variables",
         "version",
     )
 
@@ -192,6 +194,8 @@ class Instance:
         """The executor of its methods, or None if they run in the dequeuing thread."""
         self.loop: SerialLoop | None = None
         """The event loop of a serial actor whose class has async methods."""
+        self.variables: dict[ContextVar[Any], Any] = {}
+        """The context variables from its creation, with which an async actor's calls begin."""
         self.make_loop: Callable[[Instance], SerialLoop] | None = None
         """Creates that loop. It is None unless the actor has recovery="state"."""
         self.shard: ShardExecutor | None = None
@@ -286,6 +290,7 @@ class Instance:
         tasks, value = global_state.runtime().session.tasks, self.value
         if not has_start_hook(value):
             self.run_start_hook()  # The class may declare transient attributes.
+            self.save_variables()
             return
         first, before = tasks.next_number, attributes_of(value)
         if inspect.iscoroutine(result := getattr(value, START_HOOK)()):
@@ -293,6 +298,16 @@ class Instance:
         self.transient = transient_since(before, value)
         self.start_numbers = range(first, tasks.next_number)
         self.has_started = True
+        self.save_variables()
+
+    def save_variables(self) -> None:
+        if self.spec.is_async:
+            pairs = copy_context().items()
+            self.variables = {k: v for k, v in pairs if not k.name.startswith("zray_")}
+
+    def load_variables(self) -> None:
+        for variable, value in self.variables.items():
+            variable.set(value)
 
     def stop_started(self) -> None:
         """Let an instance that is being replaced release what its __zray_start__ has acquired."""

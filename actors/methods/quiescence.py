@@ -25,8 +25,6 @@ from zray import errors
 from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
-from zray.protocol import knobs
-from zray.protocol.sizes import listed
 from zray.serialization.exception_fields import one_line
 from zray.serialization.start_hook import UNSET, Transient, attributes_of, has_start_hook
 
@@ -36,9 +34,7 @@ from .background_work import (
     describe,
     is_in_pool,
     is_running,
-    lineage_of,
     live_work,
-    origins,
     owned_by,
     run_in_steps,
 )
@@ -47,14 +43,12 @@ from .consumers import Work, find_consumers
 from .event_loop import EventLoop
 from .handover import SavedState, codec_of, save_state
 from .instance import Instance
-from .references import frames_of, global_objects, package_of
+from .references import global_objects
 from .resources import CONTAINERS, PRIMITIVES, SavedPrimitive, has_ended, held_by_loop, is_resource
+from .unfinished_work import OPEN_ENDED_S, POLL_S, some_of, unfinished_tasks, warn_of_cancelled
 
-_POLL_S = 0.005
 _STOP_S = 1.0
 """The time that cancelled tasks and signalled threads get to end."""
-_NAMES_SHOWN = knobs.counts(5)
-"""The number of calls, tasks or threads that a message names. It counts the others."""
 _START_ADVICE = "Start such work in __zray_start__, and stop it in __ray_shutdown__"
 
 
@@ -112,7 +106,7 @@ class Quiescence:
                 raise NotUpgradableError("it has ended")
             if time.monotonic() >= until:
                 return False
-            time.sleep(_POLL_S)
+            time.sleep(POLL_S)
         return True
 
     def _await_calls(self) -> None:
@@ -126,7 +120,7 @@ class Quiescence:
         while left:
             if not self._wait(has_advanced, self._timeout_s):
                 counts = Counter(call.target.name for call in instance.running_calls())
-                names = _listed([name for name, _count in counts.most_common()])
+                names = some_of([name for name, _count in counts.most_common()])
                 raise NotUpgradableError(
                     f"its running calls ({names}) have not finished within {self._timeout_s:g} s."
                     " If they only take longer, raise drain_timeout. If one is a receive loop or an"
@@ -147,7 +141,7 @@ class Quiescence:
             return not running
 
         if not self._wait(is_idle, self._timeout_s):
-            names = _listed(running)
+            names = some_of(running)
             raise NotUpgradableError(
                 f"a method has started background work ({names}) that has not ended within"
                 f" {self._timeout_s:g} s, and nothing would start it again. Stop it with a call"
@@ -160,8 +154,7 @@ class Quiescence:
             return not (tasks or blocked or any(self._consumer_threads().values()))
 
         self._wait(lambda: is_idle(self._busy_tasks), self._timeout_s)
-        # The task of a call may be an endless loop, so it gets less time.
-        self._wait(lambda: is_idle(self._unfinished_tasks), _STOP_S)
+        self._wait(lambda: is_idle(self._unfinished_tasks), OPEN_ENDED_S)
 
     def _await_pools(self) -> None:
         """Let the executors finish their jobs, which no thread of the actor may show."""
@@ -195,20 +188,12 @@ class Quiescence:
         threads = live_work(())
         return find_consumers(self._threads() if self._context.shared else threads, threads)
 
-    def _busy_tasks(self, *, with_calls: bool = False) -> list[Work]:
-        """Return the busy consumers, and the tasks that consumers or calls have started."""
-        consumers = find_consumers(self._ending_tasks(), live_work([asyncio.get_running_loop()]))
-        jobs = [
-            task
-            for task in self._own_tasks()
-            if task not in consumers and {*map(package_of, frames_of(task))} != {"asyncio"}
-            if any(each in consumers for each in lineage_of(task))
-            or (with_calls and task in origins and origins[task].is_from_call)
-        ]
-        return jobs + [each for each, is_busy in consumers.items() if is_busy]
+    def _busy_tasks(self, *, with_open_ended: bool = False) -> list[Work]:
+        tasks, others = self._ending_tasks(), asyncio.all_tasks()
+        return unfinished_tasks(self._value, tasks, with_open_ended=with_open_ended, others=others)
 
     def _unfinished_tasks(self) -> list[Work]:
-        return self._busy_tasks(with_calls=True)
+        return self._busy_tasks(with_open_ended=True)
 
     def _cancel_tasks(self) -> list[Work]:
         self._dropped.update(self._unfinished_tasks())
@@ -293,12 +278,7 @@ class Quiescence:
         tasks, blocked = self._on_loops(self._cancel_tasks, _STOP_S)
         awaited = [*tasks, *(threads if waits_for_threads else ())]
         self._wait(lambda: not any(map(is_running, awaited)), _STOP_S)
-        if self._dropped:
-            self._warn(
-                f"its {_listed(sorted(map(describe, self._dropped)))} was cancelled, so an item in"
-                " progress may be lost. Mark finished items with task_done() and raise"
-                " drain_timeout, or end that work in __ray_shutdown__"
-            )
+        warn_of_cancelled(self._instance.description, self._dropped)
         # An idle consumer loses nothing when it ends with its process.
         consumers = {} if self._context.shared else self._consumer_threads()
         if not any(map(is_in_pool, consumers)):
@@ -306,7 +286,7 @@ class Quiescence:
         threads = [each for each in {*self._threads(), *consumers} if consumers.get(each, True)]
         if running := [*blocked, *map(describe, filter(is_running, [*tasks, *threads]))]:
             self._warn(
-                f"its {_listed(running)} is still running, and what that receives from now on is"
+                f"its {some_of(running)} is still running, and what that receives from now on is"
                 " lost. Stop it in __ray_shutdown__"
             )
 
@@ -373,7 +353,7 @@ class Quiescence:
                     text = str(error) if isinstance(error, errors.ZrayError) else one_line(error)
                     reason = f"its state can't be saved: {text}{self._culprit(substitutes)}"
                     raise NotUpgradableError(reason) from None
-                time.sleep(_POLL_S)
+                time.sleep(POLL_S)
                 continue
             self._warn_of_dropped(substitutes)
             return saved, substitutes
@@ -400,7 +380,3 @@ class Quiescence:
                     f"its attribute {name!r} becomes None, because neither __init__ nor"
                     " __zray_start__ has created it"
                 )
-
-
-def _listed(names: list[str]) -> str:
-    return listed(names, _NAMES_SHOWN, lambda: knobs.reached("_NAMES_SHOWN"))

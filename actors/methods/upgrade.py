@@ -11,6 +11,7 @@ import contextlib
 import gc
 import sys
 import time
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -27,6 +28,7 @@ from .code_changes import Reload
 from .handover import Handover, save_state
 from .instance import Instance
 from .quiescence import NotUpgradableError, Quiescence
+from .unfinished_work import finish_tasks, warn_of_cancelled
 
 _SUBMISSIONS_WAIT_S = 5.0
 """The longest wait of the old process for the tasks and calls that it has submitted."""
@@ -72,8 +74,12 @@ class Upgrades:
                 return str(error)
             except errors.ZrayError as error:
                 return f"its state can't be saved: {error}"
-        elif recovery.parts.checkpointer.encode() is None:
-            return str(recovery.parts.checkpointer.failure)
+        else:
+            finish = partial(finish_tasks, instance.value, spec.drain_timeout_s)
+            unfinished = () if instance.loop is None else instance.loop.call(finish)
+            if recovery.parts.checkpointer.encode() is None:
+                return str(recovery.parts.checkpointer.failure)
+            warn_of_cancelled(instance.description, unfinished)
         changes.next = change
         return ""
 

@@ -146,12 +146,22 @@ class WorkerProcess(ExecutionContext):
                 self._code[code_id] = code
         return code
 
-    def _fetch_and_load(self, code_id: bytes) -> Any:
+    def import_preload(self, code_id: bytes) -> None:
+        """Import what no template has preloaded, which may select the event loop of an actor."""
+        if self._runtime_env.preload:
+            with suppress(Exception):  # load_code() tries again, and reports the error.
+                self._fetch_with_modules(code_id)
+
+    def _fetch_with_modules(self, code_id: bytes) -> bytes:
         self._runtime_env.check()
         data = self.runtime.functions.fetch(code_id)  # This also brings the job's sys.path.
         self._runtime_env.check()
         self._runtime_env.mount_modules(self.runtime.functions.fetch)
         self._runtime_env.import_preload()
+        return data
+
+    def _fetch_and_load(self, code_id: bytes) -> Any:
+        data = self._fetch_with_modules(code_id)
         if self._runtime_env.hook is not None:
             self._runtime_env.call_hook(
                 lambda hook: functions.load(self.runtime.functions.fetch(hook))

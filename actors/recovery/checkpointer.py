@@ -340,4 +340,8 @@ class Checkpointer:
             text = (
                 "keeps its whole journal, and can't be recovered after a call has submitted a task"
             )
-            print(f"{instance.description} {text}: {self.failure}", file=sys.stderr)
+        elif self._commits.is_created and self._durability is None:
+            text = "can't be recovered from now on"
+        else:
+            return  # The actor ends with this reason.
+        print(f"{instance.description} {text}: {self.failure}", file=sys.stderr)

@@ -266,3 +266,40 @@ def test_items_in_progress_finish_in_silence_or_end_with_a_warning(cls, kind, is
         zray.upgrade(actor, cls, drain_timeout=0.2)
         wait_until(lambda: "lost" in output())
     zray.kill(actor)
+
+
+class Journaled(Shipping):
+    def __init__(self, kind):
+        self.kind, self.done, self.ticks = kind, [], {"count": 0}
+
+    def __zray_start__(self):
+        self.orders = asyncio.Queue()
+        super().__zray_start__()
+
+    async def batching(self):
+        if asyncio.current_task() is self.tasks[0]:
+            while True:
+                batch = [await self.orders.get()]
+                while len(batch) < 3:
+                    batch.append(await self.orders.get())
+                self.done += batch
+
+
+@pytest.mark.parametrize("kind", ["counted", "uncounted", "batching", "call"])
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_the_same_holds_with_a_journal_and_for_keys(is_keyed, kind):
+    if is_keyed:
+        actor = (whole := zray.KeyedActors(Journaled, name=kind, shards=1))[kind]
+    else:
+        actor = whole = zray.remote(Journaled).options(recovery="state").remote(kind)
+    with printed() as output:
+        zray.get([actor.accept.remote(0.2) for _ in range(3)])
+        zray.upgrade(whole, Journaled)
+        assert run(actor, lambda self: self.done) == [0.2] * 3
+        run(actor, lambda _self: print("upgrade is over", file=sys.stderr))
+        wait_until(lambda: "upgrade is over" in output())
+        assert "lost" not in output()
+        zray.get(actor.accept.remote(999))
+        zray.upgrade(whole, Journaled, drain_timeout=0.2)
+        wait_until(lambda: "lost" in output())
+    zray.kill(whole)

@@ -58,11 +58,11 @@ MONTHS = (
         "tests/whitebox/cluster/test_job_files.py",
     ),
     Fault(
-        "months: the operators of an entrypoint are quoted",
+        "months: the words of an entrypoint are not quoted",
         "zray/alias/command.py",
-        "        return not is_last ",
-        "        return False ",
-        "tests/zray/cli/test_job_options.py -k only_operators_and_variables",
+        "return shlex.join(words)",
+        "return ' '.join(words)",
+        "tests/zray/cli/test_job_options.py -k interprets_only_a_single_word",
     ),
     Fault(
         "months: a retirement does not name the members without the new key",
