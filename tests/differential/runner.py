@@ -76,7 +76,7 @@ def run(case):
 def _run_on_zray(case, expected):
     if case.is_embedded:
         return _compare(case, "local", expected)  # The driver's leak check covers its node.
-    with (_standalone_node if case.nodes == 1 else _cluster)(case) as (directories, cluster):
+    with (_single_node if case.nodes == 1 else _cluster)(case) as (directories, cluster):
         # A node opens some files and starts some processes on first use, and keeps them.
         fill_store(directories[0], case.nodes, case.store_bytes)
         wait_until(lambda: all(map(_is_idle, directories)), _RETURN_S, what="idle nodes")
@@ -85,12 +85,18 @@ def _run_on_zray(case, expected):
 
 
 @contextmanager
-def _standalone_node(case):
+def _single_node(case):
+    sizes = ["--num-cpus", str(case.cpus), "--object-store-memory", str(case.store_bytes)]
+    with standalone_node("--resources", '{"node0": 1}', *sizes) as directory:
+        yield [directory], None
+
+
+@contextmanager
+def standalone_node(*options):
     """Start a node outside any cluster: it has fast paths that a cluster of one lacks."""
     with tempfile.TemporaryDirectory() as directory:
         command = [sys.executable, "-m", "zray.cli", "start", "--block", "--json"]
-        command += ["--dir", directory, "--num-cpus", str(case.cpus)]
-        command += ["--resources", '{"node0": 1}', "--object-store-memory", str(case.store_bytes)]
+        command += ["--dir", directory, *options]
         # The variables keep the node from becoming the default of the user's other programs.
         environment = os.environ | dict.fromkeys(
             ("XDG_RUNTIME_DIR", "XDG_STATE_HOME", "ZRAY_TMPDIR"), directory
@@ -98,7 +104,7 @@ def _standalone_node(case):
         with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as node:
             try:
                 node.stdout.readline()  # The report comes when the node is ready, or has failed.
-                yield [directory], None
+                yield directory
             finally:
                 node.send_signal(signal.SIGINT)
                 node.communicate()
