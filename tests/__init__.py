@@ -15,7 +15,7 @@ Other tests with real processes:
     whitebox/       end-to-end tests that need internals
     faults/         injected system call failures, full disks and corrupted files
     netns/          network partitions in network namespaces
-    differential/   random programs, compared with a sequential reference
+    differential/   random programs and a corpus of ordinary code, compared with plain Python
     smoke/          short programs that run on every supported platform
     clients/        the documented gateway clients in C, Node.js and Python
     demo/           the CartPole demo

@@ -42,7 +42,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--every-fault", action="store_true", help="tests/faults: each call in turn, no sample"
     )
     parser.addoption(
-        "--every-combination", action="store_true", help="tests/behaviour: not only all pairs"
+        "--every-combination", action="store_true", help="tests/behaviour, and the corpus"
     )
     parser.addoption("--limits", metavar="SEED", help="a seeded choice of tiny limits, or `all`")
     parser.addoption("--marks", action="store_true", help="print the limits that tests reach")

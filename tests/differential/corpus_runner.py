@@ -1,6 +1,7 @@
 """Starts the programs of corpus/, and compares a driver's outcomes with the oracle's."""
 
 import multiprocessing
+import re
 import shutil
 import subprocess
 import sys
@@ -9,6 +10,16 @@ from pathlib import Path
 
 CORPUS = Path(__file__).with_name("corpus")
 _EXIT_S = 60
+_MAIN = """
+if __name__ == "__main__":
+    from harness.server import serve
+    serve(globals())
+"""
+
+
+def without_preload_advice(output):
+    """Remove the one message that a healthy program gets if the machine is slow."""
+    return re.sub(r".*have each spent more than a second importing.*\n?", "", output)
 
 
 class Program:
@@ -24,8 +35,7 @@ class Program:
         project = shutil.copytree(CORPUS, self._folder / "project")
         source = (project / f"{subject}.py").read_text()
         head = source if form == "script" else f"from {subject} import *\n"
-        tail = "if __name__ == '__main__':\n    from harness.server import serve\n    serve(globals())\n"
-        (project / "main.py").write_text(head + tail)
+        (project / "main.py").write_text(head + _MAIN)
         self._connection, theirs = multiprocessing.Pipe()
         descriptor = str(theirs.fileno())
         args = ["driver", descriptor, address] if address else ["oracle", descriptor]
@@ -53,7 +63,7 @@ class Program:
 
     def new_output(self):
         """Return what the program and its workers have printed since the last call."""
-        return self._output.read()
+        return without_preload_advice(self._output.read())
 
     def close(self):
         """End the program, and fail if it has printed something since its last test."""

@@ -14,8 +14,8 @@ from tests.differential.corpus_runner import CORPUS, ProgramCache, compare
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 
 SETTINGS = [("node", "script"), ("cluster", "module"), ("node", "module"), ("cluster", "script")]
-_IN_EVERY_SETTING = ("task/none", "pool/none")
-"""These cells are cheap, and depend most on how the code travels."""
+_IN_BOTH_FORMS = ("task/none", "pool/none")
+"""These cells depend most on how the code travels, so they run in the first two settings."""
 
 
 @dataclass(frozen=True)
@@ -30,9 +30,10 @@ class Case:
 
     def share_of(self, cells):
         """Deal the cells to the settings round-robin, and return those of this setting."""
-        first = SETTINGS.index((self.place, self.form)) + zlib.crc32(self.name.encode())
-        share = cells[first % len(SETTINGS) :: len(SETTINGS)]
-        return [cell for cell in cells if cell in share or cell in _IN_EVERY_SETTING]
+        index = SETTINGS.index((self.place, self.form))
+        first = (index + zlib.crc32(self.name.encode())) % len(SETTINGS)
+        dealt = [cell for cell in cells if cell not in _IN_BOTH_FORMS][first :: len(SETTINGS)]
+        return [cell for cell in cells if cell in dealt or (cell in _IN_BOTH_FORMS and index < 2)]
 
 
 @cache
@@ -91,7 +92,10 @@ def test_an_item_matches_plain_python(case, driver, oracles, pytestconfig):
 
 
 @pytest.mark.parametrize("case", _cases(SETTINGS[:2], "load"), ids=str)
-def test_the_cost_of_an_item_is_linear(case, driver):
-    reports, output = driver.ask("superlinear_costs", case.name), driver.new_output()
+def test_the_cost_of_an_item_is_linear(case, driver, pytestconfig):
+    kinds = driver.ask("kinds_of", case.name)
+    if not pytestconfig.getoption("--every-combination"):
+        kinds = kinds[SETTINGS.index((case.place, case.form)) :: 2]
+    reports, output = driver.ask("superlinear_costs", case.name, kinds), driver.new_output()
     if reports or output:
         pytest.fail("\n".join([*reports, output[:2000]]), pytrace=False)

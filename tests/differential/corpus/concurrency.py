@@ -6,15 +6,11 @@ import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import numpy as np
-
 from harness.items import BACKGROUND_WORK, OWN_LOOP, SLOW, Refusal, call, item
 
-PRELOAD = ["numpy"]
-UNPICKLABLE = [
-    Refusal("*state/* keys/*", "ZrayError", "pickle"),
-    Refusal("*/upgrade", "UpgradeError", "__zray_start__"),
-]
+PRELOAD = ["asyncio"]
+UNPICKLABLE = Refusal("*state/* keys/*", "SerializationError", "can't be pickled")
+STARTED_IN_INIT = Refusal("*/upgrade", "UpgradeError", "__zray_start__")
 
 
 async def fetch(number, seconds=0):
@@ -159,7 +155,7 @@ class HealthCheck:
         return self.down
 
 
-@item(call.accept(range(8)), call.finish(), traits=[BACKGROUND_WORK], mandatory=True)
+@item(call.accept(range(8)), call.finish(), refusals=[UNPICKLABLE], mandatory=True)
 class Shipping:
     def __init__(self, key):
         self.orders, self.shipped = asyncio.Queue(), set()
@@ -183,6 +179,30 @@ class Shipping:
         return self.shipped
 
 
+@item(call.send("ada"), call.send("bob"), call.flush(), call.flush(), traits=[BACKGROUND_WORK])
+class Notifier:
+    def __init__(self, key):
+        self.sent = set()
+
+    def __zray_start__(self):
+        self.pending = set()
+
+    async def __ray_shutdown__(self):
+        await self.flush()
+
+    async def deliver(self, user):
+        await asyncio.sleep(0.05)
+        self.sent.add(user)
+
+    async def send(self, user):
+        self.pending.add(task := asyncio.create_task(self.deliver(user)))
+        task.add_done_callback(self.pending.discard)
+
+    async def flush(self):
+        await asyncio.gather(*self.pending)
+        return self.sent
+
+
 @item(*[call.add(3)] * 4, load=lambda scale: [call.add(3)] * 30 * scale)
 class SingleWriter:
     def __init__(self, key):
@@ -204,7 +224,7 @@ class SingleWriter:
         return await reply
 
 
-@item(call.add(3), call.add(4), refusals=UNPICKLABLE)
+@item(call.add(3), call.add(4), refusals=[UNPICKLABLE, STARTED_IN_INIT])
 class ConsumerFromInit:
     def __init__(self, key):
         self.inbox, self.history = asyncio.Queue(), []
@@ -222,7 +242,7 @@ class ConsumerFromInit:
         return self.history
 
 
-@item(call.load(5), call.load(3))
+@item(call.load(5), call.load(3), refusals=[UNPICKLABLE])
 class Throttled:
     def __init__(self, key):
         self.slots, self.running, self.peaks = asyncio.Semaphore(2), 0, []
@@ -239,20 +259,20 @@ class Throttled:
         return self.peaks
 
 
-@item(call.deposit(100), call.deposit(5), refusals=UNPICKLABLE, mandatory=True)
+@item(call.deposit(100), call.deposit(5), refusals=[UNPICKLABLE, STARTED_IN_INIT], mandatory=True)
 class Bank:
     def __init__(self, key):
         self.balances = {}
         for name in ("ada", "bob"):
             self.balances[name] = 0
-        self.weights = np.empty(3)
-        self.weights[:] = 1.0
+        self.weights = [0.0] * 3
+        self.weights[:] = [1.0, 2.0, 3.0]
         self.pool = ThreadPoolExecutor(2)
 
     async def deposit(self, amount):
         loop = asyncio.get_running_loop()
         self.balances["ada"] += await loop.run_in_executor(self.pool, abs, amount)
-        self.weights += amount
+        self.weights[0] += amount
         return self.balances, self.weights
 
 

@@ -12,6 +12,7 @@ import inspect
 import json
 import pickle
 import runpy
+from dataclasses import dataclass
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
@@ -43,7 +44,7 @@ def run_config(rate):
     return runpy.run_path(str(path))["RATE"], names["RATE"]
 
 
-@item(*map(call.deploy, [1, 20, 300, 4000]), files={"rules.py": "LIMIT = -7777"}, mandatory=True)
+@item(*map(call.deploy, [1, 20, 300, 4000]), files={"rules.py": "LIMIT = -7777"})
 class RuleServer:
     def __init__(self, key):
         self.limits = []
@@ -112,8 +113,9 @@ class AuditFile:
         return self.path.read_text()
 
 
-class Weights(list):
-    pass
+@dataclass(frozen=True, slots=True)
+class Weights:
+    values: list
 
 
 @item(call([1, 2]), call([3]))

@@ -5,13 +5,13 @@ import secrets
 
 import numpy as np
 
-from harness.items import GLOBAL_STATE, KEY_CONTEXT, call, item
+from harness.items import GLOBAL_SEED, GLOBAL_STATE, call, item
 
 PRELOAD = ["numpy.random"]
 
 
 # Both libraries compute Gaussian numbers in pairs, so three steps leave one number cached.
-@item(*[call.step()] * 6, traits=[KEY_CONTEXT], mandatory=True)
+@item(*[call.step()] * 6, traits=[GLOBAL_SEED], mandatory=True)
 class GaussWalk:
     def __init__(self, seed):
         random.seed(seed)
@@ -24,7 +24,7 @@ class GaussWalk:
 
 @item(
     *[call.step()] * 6,
-    traits=[KEY_CONTEXT],
+    traits=[GLOBAL_SEED],
     load=lambda scale: [call.step()] * 50 * scale,
     mandatory=True,
 )
@@ -38,7 +38,7 @@ class NormalWalk:
         return self.position
 
 
-@item(*[call.deal(), call.pause()] * 2, traits=[KEY_CONTEXT])
+@item(*[call.deal(), call.pause()] * 2, traits=[GLOBAL_SEED])
 class Dealer:
     def __init__(self, seed):
         random.seed(seed)
@@ -52,7 +52,7 @@ class Dealer:
         return random.expovariate(2), random.betavariate(2, 5), random.normalvariate(0, 1)
 
 
-@item(call.reset(7), call.day(), call.day(), call.reset(7), call.day(), traits=[KEY_CONTEXT])
+@item(call.reset(7), call.day(), call.day(), call.reset(7), call.day(), traits=[GLOBAL_SEED])
 class Demand:
     def __init__(self, shop):
         self.shop = shop
@@ -65,7 +65,7 @@ class Demand:
         return np.random.binomial(visits, 0.3), np.random.gamma(2), np.random.lognormal(size=3)
 
 
-@item(*[call.peek(), call.draw()] * 3, traits=[KEY_CONTEXT])
+@item(*[call.peek(), call.draw()] * 3, traits=[GLOBAL_SEED])
 class Lookahead:
     def __init__(self, seed):
         random.seed(seed)

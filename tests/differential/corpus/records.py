@@ -113,8 +113,8 @@ class Tally:
 
 @item(call.advance(timedelta(hours=30)), call.advance(timedelta(days=2, microseconds=1)))
 class Calendar:
-    def __init__(self, day):
-        self.now = datetime(2024, 2, 26 + day, tzinfo=timezone(timedelta(hours=5.5), "IST"))
+    def __init__(self, hour):
+        self.now = datetime(2024, 2, 27, hour % 24, tzinfo=timezone(timedelta(hours=5.5), "IST"))
 
     def advance(self, step):
         self.now += step

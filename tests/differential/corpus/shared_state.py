@@ -64,7 +64,8 @@ def connect_to_echo(client_class):
     server = ThreadingHTTPServer(("127.0.0.1", 0), Echo)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     url = f"http://127.0.0.1:{server.server_port}"
-    return client_class(base_url=url, trust_env=False, timeout=60)
+    # The server has no TLS, so the client need not spend time on loading certificates.
+    return client_class(base_url=url, trust_env=False, verify=False, timeout=60)
 
 
 client = async_client = database = None
@@ -117,7 +118,7 @@ def get_database():
     return database
 
 
-@item(*map(call.book, "abac"), traits=[GLOBAL_STATE], raises=sqlite3.IntegrityError, mandatory=True)
+@item(*map(call.book, "abac"), traits=[GLOBAL_STATE], raises=sqlite3.IntegrityError)
 class Booking:
     def __init__(self, user):
         self.user = user
@@ -154,7 +155,6 @@ SQUARES = {}
     *map(call, [2, 3, 2, 3]),
     traits=[GLOBAL_STATE],
     load=lambda scale: [call(number) for number in range(50 * scale)],
-    mandatory=True,
 )
 def cached_square(number):
     was_cached = number in SQUARES

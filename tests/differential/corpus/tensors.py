@@ -3,12 +3,12 @@
 import torch
 from torch import nn
 
-from harness.items import KEY_CONTEXT, call, item
+from harness.items import GLOBAL_SEED, call, item
 
 PRELOAD = ["torch"]
 
 
-@item(*[call.draw()] * 6, traits=[KEY_CONTEXT])
+@item(*[call.draw()] * 6, traits=[GLOBAL_SEED])
 class Noise:
     def __init__(self, seed):
         torch.manual_seed(seed)
@@ -17,7 +17,7 @@ class Noise:
         return torch.randn(1), torch.randn(1, dtype=torch.float64)
 
 
-@item(*[call.act()] * 4, traits=[KEY_CONTEXT])
+@item(*[call.act()] * 4, traits=[GLOBAL_SEED])
 class Policy:
     def __init__(self, seed):
         torch.manual_seed(seed)

@@ -8,8 +8,8 @@ from functools import partial
 import psutil
 
 import zray
-from harness import kinds
 from harness.items import ITEMS
+from harness.kinds import start
 
 _GROWTH_MAX, _NOISE_S = 30, 0.5
 """Ten times the load costs 10 times the CPU time if the cost is linear, and 100 if quadratic."""
@@ -33,16 +33,12 @@ def _try_cell(item, cell):
     try:
         return _run_cell(item, cell)
     except Exception as error:
-        return (
-            None
-            if item.allows(cell, error)
-            else "".join(traceback.format_exception(error, limit=0))
-        )
+        return None if item.allows(cell, error) else traceback.format_exc()
 
 
 def _run_cell(item, cell):
     kind, disturbance = cell.split("/")
-    with closing(kinds.start(item, kind)) as running, ExitStack() as checks:
+    with closing(start(item, kind)) as running, ExitStack() as checks:
         if disturbance == "none":
             return running.run(item.calls)
         before = running.run(item.halves[0])
@@ -55,13 +51,17 @@ def _run_cell(item, cell):
         return [first + second for first, second in zip(before, after, strict=True)]
 
 
-def superlinear_costs(name):
+def kinds_of(name):
+    return [cell.removesuffix("/none") for cell in ITEMS[name].cells if cell.endswith("/none")]
+
+
+def superlinear_costs(name, kinds):
     """Return a report for each kind in which the CPU time grows faster than the item's load."""
     item, reports = ITEMS[name], []
-    for kind in [cell.removesuffix("/none") for cell in item.cells if cell.endswith("/none")]:
+    for kind in kinds:
         # Noise can spoil one measurement, but a quadratic cost shows in all.
         for _ in range(_MEASUREMENTS):
-            with closing(kinds.start(item, kind)) as running:
+            with closing(start(item, kind)) as running:
                 running.run(item.calls)
                 small, large = (_cost(running, item.load(scale)) for scale in (1, 10))
             if large <= _GROWTH_MAX * small + _NOISE_S:

@@ -41,10 +41,7 @@ class Trait:
 
 ASYNC = Trait("plain/* replay/*", "An async method makes an actor async, and a replay refuses it.")
 GLOBAL_STATE = Trait("*/upgrade */kill", "Globals end with their process, and keys share them.")
-KEY_CONTEXT = Trait(
-    "keys/upgrade keys/kill keys/eviction",
-    "A key has its global generators only while it is in memory.",
-)
+GLOBAL_SEED = Trait("shared/upgrade", "Shared actors without a journal use one set of generators.")
 BACKGROUND_WORK = Trait("*/kill */eviction", "A background task's changes wait for the next call.")
 RESIDENT = Trait("*/eviction", "A task that a method has started keeps its key in memory.")
 OUTSIDE_STATE = Trait("replay/kill", "A replay repeats reads and writes outside the actor.")
