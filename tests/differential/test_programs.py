@@ -137,8 +137,9 @@ def test_an_argument_of_a_redefined_class_runs_no_old_code_without_a_warning(run
 @pytest.mark.parametrize("loop", LOOPS)
 def test_a_cycle_of_waits_under_a_timeout_raises_timeout_error(run, loop):
     script = """
-        @zray.remote(recovery="state", **PLACED)
         class Peer:
+            def __init__(self, key):
+                pass
             async def ping(self):
                 pass
             async def call_back(self, caller):
@@ -150,7 +151,8 @@ def test_a_cycle_of_waits_under_a_timeout_raises_timeout_error(run, loop):
                 except TimeoutError:
                     return "timeout"
         zray.init(ADDRESS, preload=["policy"])
-        first, second = Peer.remote(), Peer.remote()
+        peers = [zray.KeyedActors(Peer, name=name, shards=1, **PLACED) for name in "ab"]
+        first, second = peers[0][1], peers[1][2]
         get(second.ping.remote())
         assert get(first.ask.remote(second, first)) == "timeout"
         get(second.ping.remote())
@@ -174,3 +176,15 @@ def test_a_failure_in_a_gather_that_nothing_awaits_is_a_crash(run, loop):
         get(zray.watch(feed))
     """
     run(script, policy=LOOPS[loop])
+
+
+def test_the_first_actor_of_a_job_follows_a_preloaded_loop_policy(run):
+    script = """
+        @zray.remote(**PLACED)
+        class Service:
+            async def loop(self):
+                return type(asyncio.get_running_loop()).__module__
+        zray.init(ADDRESS, preload=["policy"])
+        assert get(Service.remote().loop.remote()) == "uvloop"
+    """
+    assert not run(script, policy=LOOPS["uvloop"])

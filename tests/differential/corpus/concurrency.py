@@ -9,7 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from harness.items import BACKGROUND_WORK, OWN_LOOP, SLOW, Refusal, call, item
 
 PRELOAD = ["asyncio"]
-UNPICKLABLE = Refusal("*state/* keys/*", "SerializationError", "can't be pickled")
+UNPICKLABLE = [
+    Refusal("*state/* keys/*", "SerializationError", "can't be pickled"),
+    Refusal("*state/*", "ActorDiedError", "__init__ raised SerializationError"),
+]
 STARTED_IN_INIT = Refusal("*/upgrade", "UpgradeError", "__zray_start__")
 
 
@@ -24,7 +27,7 @@ async def fetch(number, seconds=0):
     call.crawl(4),
     call.crawl(7),
     restarts_on=ConnectionError,
-    load=lambda scale: [call.crawl(1200 * scale)],
+    load=lambda scale: [call.crawl(1600 * scale)],
     mandatory=True,
 )
 class Crawler:
@@ -155,7 +158,7 @@ class HealthCheck:
         return self.down
 
 
-@item(call.accept(range(8)), call.finish(), refusals=[UNPICKLABLE], mandatory=True)
+@item(call.accept(range(8)), call.finish(), refusals=UNPICKLABLE, mandatory=True)
 class Shipping:
     def __init__(self, key):
         self.orders, self.shipped = asyncio.Queue(), set()
@@ -224,7 +227,7 @@ class SingleWriter:
         return await reply
 
 
-@item(call.add(3), call.add(4), refusals=[UNPICKLABLE, STARTED_IN_INIT])
+@item(call.add(3), call.add(4), refusals=[*UNPICKLABLE, STARTED_IN_INIT])
 class ConsumerFromInit:
     def __init__(self, key):
         self.inbox, self.history = asyncio.Queue(), []
@@ -242,7 +245,7 @@ class ConsumerFromInit:
         return self.history
 
 
-@item(call.load(5), call.load(3), refusals=[UNPICKLABLE])
+@item(call.load(5), call.load(3), refusals=UNPICKLABLE)
 class Throttled:
     def __init__(self, key):
         self.slots, self.running, self.peaks = asyncio.Semaphore(2), 0, []
@@ -259,7 +262,7 @@ class Throttled:
         return self.peaks
 
 
-@item(call.deposit(100), call.deposit(5), refusals=[UNPICKLABLE, STARTED_IN_INIT], mandatory=True)
+@item(call.deposit(100), call.deposit(5), refusals=[*UNPICKLABLE, STARTED_IN_INIT], mandatory=True)
 class Bank:
     def __init__(self, key):
         self.balances = {}

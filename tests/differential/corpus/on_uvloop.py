@@ -4,10 +4,10 @@ import asyncio
 
 import uvloop
 
-import app.uvloop_policy
-from harness.items import OWN_LOOP, call, item
+from app import uvloop_policy
+from harness.items import LOOP_POLICY, OWN_LOOP, call, item
 
-PRELOAD = [app.uvloop_policy.__name__]
+PRELOAD = ["app.uvloop_policy"]
 
 
 async def divide(divisor, seconds=0):
@@ -29,7 +29,16 @@ class Divider:
         self.batches += 1
         work = [*map(divide, divisors), divide(1, 0.1)]
         results = await asyncio.gather(*work, return_exceptions=True)
-        return self.batches, results[:3], isinstance(asyncio.get_running_loop(), uvloop.Loop)
+        return self.batches, results[:3]
+
+
+@item(call.is_uvloop(), call.is_uvloop(), traits=[LOOP_POLICY])
+class LoopType:
+    def __init__(self, key):
+        pass
+
+    async def is_uvloop(self):
+        return uvloop_policy.is_in_use()
 
 
 @item(call.wait(), call.wait())

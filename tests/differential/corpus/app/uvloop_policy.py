@@ -5,3 +5,7 @@ import asyncio
 import uvloop
 
 asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
+
+
+def is_in_use():
+    return isinstance(asyncio.get_running_loop(), uvloop.Loop)

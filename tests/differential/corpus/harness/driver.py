@@ -11,7 +11,7 @@ import zray
 from harness.items import ITEMS
 from harness.kinds import start
 
-_GROWTH_MAX, _NOISE_S = 30, 0.5
+_GROWTH_MAX, _NOISE_S = 25, 0.5
 """Ten times the load costs 10 times the CPU time if the cost is linear, and 100 if quadratic."""
 _MEASUREMENTS = 3
 

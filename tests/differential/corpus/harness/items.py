@@ -46,6 +46,7 @@ BACKGROUND_WORK = Trait("*/kill */eviction", "A background task's changes wait f
 RESIDENT = Trait("*/eviction", "A task that a method has started keeps its key in memory.")
 OUTSIDE_STATE = Trait("replay/kill", "A replay repeats reads and writes outside the actor.")
 OWN_LOOP = Trait("async/*", "Python refuses to start an event loop inside another.")
+LOOP_POLICY = Trait("*state/*", "A single actor with a journal always uses asyncio's own loop.")
 SLOW = Trait(
     "*/upgrade */kill */eviction */deletion",
     "The item waits for seconds, so its cells run at the same time.",
