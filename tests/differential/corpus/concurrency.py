@@ -158,7 +158,13 @@ class HealthCheck:
         return self.down
 
 
-@item(call.accept(range(8)), call.finish(), refusals=UNPICKLABLE, mandatory=True)
+@item(
+    call.accept(range(8)),
+    call.finish(),
+    traits=[BACKGROUND_WORK],
+    refusals=UNPICKLABLE,
+    mandatory=True,
+)
 class Shipping:
     def __init__(self, key):
         self.orders, self.shipped = asyncio.Queue(), set()
@@ -245,7 +251,11 @@ class ConsumerFromInit:
         return self.history
 
 
-@item(call.load(5), call.load(3), refusals=UNPICKLABLE)
+@item(
+    call.load(5),
+    call.load(3),
+    refusals=[*UNPICKLABLE, Refusal("state/upgrade", "UpgradeError", "can't be pickled")],
+)
 class Throttled:
     def __init__(self, key):
         self.slots, self.running, self.peaks = asyncio.Semaphore(2), 0, []

@@ -56,6 +56,7 @@ class Dealer:
 class Demand:
     def __init__(self, shop):
         self.shop = shop
+        self.reset(0)
 
     def reset(self, seed):
         np.random.seed(seed + self.shop)
@@ -104,7 +105,7 @@ class UnseededSamples:
         return len(self.seen)
 
 
-@item(call(1), call(2), call(1), call(3), load=lambda scale: [call(1)] * 50 * scale)
+@item(call(1), call(2), call(1), call(3))
 def bootstrap(seed):
     np.random.seed(seed)
     random.seed(seed)

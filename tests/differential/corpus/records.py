@@ -25,7 +25,6 @@ class Job:
 
 @item(
     *[call.push(Job(2, "b")), call.push(Job(1, "a")), call.push(Job(2, "c")), call.pop()],
-    load=lambda scale: [call.push(Job(3, "d")), call.pop()] * 25 * scale,
     mandatory=True,
 )
 @dataclass

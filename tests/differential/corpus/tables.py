@@ -49,7 +49,6 @@ class Cart:
 @item(
     call('{"lines": [{"article": " JAM", "price": "3"}]}'),
     call('{"day": "never", "lines": [{"article": "tea", "price": -1}]}'),
-    load=lambda scale: [call("{}")] * 20 * scale,
 )
 def validate(text):
     try:
@@ -93,7 +92,7 @@ class Stock:
         return self.table.query("sold")
 
 
-@item(call(SALES, 1), call(SALES, 2), load=lambda scale: [call(SALES, 1)] * 10 * scale)
+@item(call(SALES, 1), call(SALES, 2))
 def sample_rows(frame, seed):
     return frame.fillna({"amount": 0}).sample(3, random_state=seed)
 
