@@ -188,3 +188,17 @@ def test_the_first_actor_of_a_job_follows_a_preloaded_loop_policy(run):
         assert get(Service.remote().loop.remote()) == "uvloop"
     """
     assert not run(script, policy=LOOPS["uvloop"])
+
+
+def test_a_state_that_becomes_unpicklable_is_reported_before_a_crash(run):
+    run("""
+        import threading
+        @zray.remote(recovery="state", **PLACED)
+        class Guarded:
+            def open(self):
+                self.lock = threading.Lock()
+        zray.init(ADDRESS)
+        guarded = Guarded.remote()
+        get(guarded.open.remote())
+        wait_for_warning("self.lock")
+    """)

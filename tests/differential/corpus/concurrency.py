@@ -6,13 +6,9 @@ import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from harness.items import BACKGROUND_WORK, OWN_LOOP, SLOW, Refusal, call, item
+from harness.items import BACKGROUND_WORK, OWN_LOOP, SLOW, UNPICKLABLE, Refusal, call, item
 
 PRELOAD = ["asyncio"]
-UNPICKLABLE = [
-    Refusal("*state/* keys/*", "SerializationError", "can't be pickled"),
-    Refusal("*state/*", "ActorDiedError", "__init__ raised SerializationError"),
-]
 STARTED_IN_INIT = Refusal("*/upgrade", "UpgradeError", "__zray_start__")
 
 
@@ -161,8 +157,7 @@ class HealthCheck:
 @item(
     call.accept(range(8)),
     call.finish(),
-    traits=[BACKGROUND_WORK],
-    refusals=UNPICKLABLE,
+    traits=[UNPICKLABLE],
     mandatory=True,
 )
 class Shipping:
@@ -233,7 +228,7 @@ class SingleWriter:
         return await reply
 
 
-@item(call.add(3), call.add(4), refusals=[*UNPICKLABLE, STARTED_IN_INIT])
+@item(call.add(3), call.add(4), traits=[UNPICKLABLE], refusals=[STARTED_IN_INIT])
 class ConsumerFromInit:
     def __init__(self, key):
         self.inbox, self.history = asyncio.Queue(), []
@@ -251,11 +246,7 @@ class ConsumerFromInit:
         return self.history
 
 
-@item(
-    call.load(5),
-    call.load(3),
-    refusals=[*UNPICKLABLE, Refusal("state/upgrade", "UpgradeError", "can't be pickled")],
-)
+@item(call.load(5), call.load(3), traits=[UNPICKLABLE])
 class Throttled:
     def __init__(self, key):
         self.slots, self.running, self.peaks = asyncio.Semaphore(2), 0, []
@@ -272,7 +263,13 @@ class Throttled:
         return self.peaks
 
 
-@item(call.deposit(100), call.deposit(5), refusals=[*UNPICKLABLE, STARTED_IN_INIT], mandatory=True)
+@item(
+    call.deposit(100),
+    call.deposit(5),
+    traits=[UNPICKLABLE],
+    refusals=[STARTED_IN_INIT],
+    mandatory=True,
+)
 class Bank:
     def __init__(self, key):
         self.balances = {}

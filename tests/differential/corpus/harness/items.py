@@ -47,6 +47,7 @@ RESIDENT = Trait("*/eviction", "A task that a method has started keeps its key i
 OUTSIDE_STATE = Trait("replay/kill", "A replay repeats reads and writes outside the actor.")
 OWN_LOOP = Trait("async/*", "Python refuses to start an event loop inside another.")
 LOOP_POLICY = Trait("*state/*", "A single actor with a journal always uses asyncio's own loop.")
+UNPICKLABLE = Trait("*state/* keys/*", "These kinds pickle the attributes after each call.")
 SLOW = Trait(
     "*/upgrade */kill */eviction */deletion",
     "The item waits for seconds, so its cells run at the same time.",
