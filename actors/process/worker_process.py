@@ -149,7 +149,7 @@ class WorkerProcess(ExecutionContext):
     def import_preload(self, code_id: bytes) -> None:
         """Import what no template has preloaded, which may select the event loop of an actor."""
         if self._runtime_env.preload:
-            with suppress(Exception):  # load_code() tries again, and reports the error.
+            with suppress(*LOAD_ERRORS):  # load_code() tries again, and reports the error.
                 self._fetch_with_modules(code_id)
 
     def _fetch_with_modules(self, code_id: bytes) -> bytes:

@@ -214,10 +214,10 @@ def test_a_slow_call_is_not_replayed(node, tmp_path, caller):
         def __init__(self):
             self.steps = 0
 
-        def train(self, path):
+        def train(self, path, seconds=0):
             with open(path, "a") as file:
                 file.write("trained ")
-            time.sleep(0.3 - 0.001 * self.steps)
+            time.sleep(seconds)
             self.steps += 1
             return self.steps
 
@@ -228,12 +228,16 @@ def test_a_slow_call_is_not_replayed(node, tmp_path, caller):
             return os.getpid()
 
     @zray.remote
-    def call(trains, path):
-        return zray.get(trains.train.remote(path))
+    def call(trains, *args):
+        return zray.get(trains.train.remote(*args))
 
     trains, path = Trains.remote(), tmp_path / "trained"
-    pid = pid_of(trains)
-    step = call.remote(trains, str(path)) if caller == "task" else trains.train.remote(str(path))
+    zray.get(trains.count.remote())
+    began, pid = time.monotonic(), pid_of(trains)
+    zray.get(trains.count.remote())
+    # A checkpoint has followed pid(), and postpones the next one by 50 times its duration.
+    args = str(path), 0.3 + 50 * (time.monotonic() - began)
+    step = call.remote(trains, *args) if caller == "task" else trains.train.remote(*args)
     assert zray.get(step, timeout=20) == 1
     assert zray.get(trains.count.remote(), timeout=20) == 1
     os.kill(pid, signal.SIGKILL)

@@ -303,3 +303,36 @@ def test_the_same_holds_with_a_journal_and_for_keys(is_keyed, kind):
         zray.upgrade(whole, Journaled, drain_timeout=0.2)
         wait_until(lambda: "lost" in output())
     zray.kill(whole)
+
+
+def test_an_eviction_waits_for_a_consumer_and_saves_its_work(tmp_path):
+    class Mailer:
+        def __init__(self, key):
+            self.key, self.sent = key, []
+
+        def __zray_start__(self):
+            if self.key == "busy":
+                self.letters = asyncio.Queue()
+                self.task = asyncio.create_task(self.work())
+
+        async def work(self):
+            try:
+                while True:
+                    letter = await self.letters.get()
+                    while not (tmp_path / "open").exists():
+                        await asyncio.sleep(0.01)
+                    self.sent.append(letter)
+            finally:
+                (tmp_path / "evicted").touch()
+
+    def is_evicted():
+        zray.get([keys[each].__ray_ready__.remote() for each in range(2500)], timeout=60)
+        return (tmp_path / "evicted").exists()
+
+    keys = zray.KeyedActors(Mailer, name="mailers", shards=1)
+    run(keys["busy"], lambda self: self.letters.put_nowait("letter"))
+    assert not is_evicted()
+    (tmp_path / "open").touch()
+    wait_until(is_evicted, 60)
+    assert run(keys["busy"], lambda self: self.sent) == ["letter"]
+    zray.kill(keys)

@@ -329,8 +329,8 @@ DURABLE = (
     Fault(
         "commits: a key leaves memory with its method's task",
         "actors/keyed/activations.py",
-        "return has_task or any(",
-        "return any(",
+        "return has_task or has_timer",
+        "return has_timer",
         _PLAIN + "keeps_its_key_in_memory",
     ),
     Fault(

@@ -16,7 +16,7 @@ import contextlib
 import sys
 from collections.abc import Generator, Mapping
 from functools import partial
-from types import FunctionType, ModuleType, SimpleNamespace
+from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import xxhash
@@ -176,6 +176,9 @@ class WorkerGlobals:
             with self.calling(function.func, (bound, arguments)) as inner:
                 yield partial(inner, *function.args, **function.keywords)
             return
+        if not main_module.received and _is_imported(function):
+            yield function  # A module keeps its own globals, and no code of the script is here.
+            return
         copy = self._select(_Copy(function, arguments, self._last))
         for scope in copy.scopes:
             for (owner, name), change in self._changes.items():
@@ -230,6 +233,11 @@ class WorkerGlobals:
                     " argument, or let the worker assign a global of its own",
                     file=sys.stderr,
                 )
+
+
+def _is_imported(function: Any) -> bool:
+    kind = type(function)
+    return kind is BuiltinFunctionType or (kind is FunctionType and is_by_reference(function))
 
 
 def _own_variables(variables: Mapping[str, Any]) -> dict[str, Any]:

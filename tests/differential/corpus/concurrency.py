@@ -6,7 +6,16 @@ import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from harness.items import BACKGROUND_WORK, OWN_LOOP, SLOW, UNPICKLABLE, Refusal, call, item
+from harness.items import (
+    BACKGROUND_WORK,
+    OWN_LOOP,
+    RESIDENT,
+    SLOW,
+    UNPICKLABLE,
+    Refusal,
+    call,
+    item,
+)
 
 PRELOAD = ["asyncio"]
 STARTED_IN_INIT = Refusal("*/upgrade", "UpgradeError", "__zray_start__")
@@ -183,7 +192,13 @@ class Shipping:
         return self.shipped
 
 
-@item(call.send("ada"), call.send("bob"), call.flush(), call.flush(), traits=[BACKGROUND_WORK])
+@item(
+    call.send("ada"),
+    call.send("bob"),
+    call.flush(),
+    call.flush(),
+    traits=[BACKGROUND_WORK, RESIDENT],
+)
 class Notifier:
     def __init__(self, key):
         self.sent = set()

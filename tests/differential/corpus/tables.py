@@ -7,7 +7,7 @@ import numpy as np
 import pandas as pd
 from pydantic import BaseModel, Field, PrivateAttr, ValidationError, field_validator
 
-from harness.items import call, item
+from harness.items import Refusal, call, item
 
 PRELOAD = ["pandas", "pydantic.main", "pydantic.fields", "pydantic.functional_validators"]
 
@@ -57,7 +57,13 @@ def validate(text):
         return [(each["loc"], each["type"]) for each in error.errors()]
 
 
-@item(call("-1"), call("2"), call("x"), raises=ValidationError)
+@item(
+    call("-1"),
+    call("2"),
+    call("x"),
+    raises=ValidationError,
+    refusals=[Refusal("*", "TaskError", "ValidationError")],
+)
 def strict_price(price):
     return Line(article="tea", price=price).model_dump()
 

@@ -42,7 +42,7 @@ class Trait:
 ASYNC = Trait("plain/* replay/*", "An async method makes an actor async, and a replay refuses it.")
 GLOBAL_STATE = Trait("*/upgrade */kill", "Globals end with their process, and keys share them.")
 GLOBAL_SEED = Trait("shared/upgrade", "Shared actors without a journal use one set of generators.")
-BACKGROUND_WORK = Trait("*/kill */eviction", "A background task's changes wait for the next call.")
+BACKGROUND_WORK = Trait("*/kill", "A background task's changes wait for the next call.")
 RESIDENT = Trait("*/eviction", "A task that a method has started keeps its key in memory.")
 OUTSIDE_STATE = Trait("replay/kill", "A replay repeats reads and writes outside the actor.")
 OWN_LOOP = Trait("async/*", "Python refuses to start an event loop inside another.")
