@@ -10,7 +10,8 @@ search the pickles that it holds (zray/client/code_holders.py).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -19,6 +20,7 @@ from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.code_ids import ids_in_pickle, ids_in_text
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.messages import CodeSearch
+from zray.protocol.rows import FunctionUse
 from zray.protocol.specs import TaskSpec
 
 from ..processes.futures import gather
@@ -88,7 +90,12 @@ class CodeHolders:
     # -- questions -------------------------------------------------------------------------------
 
     async def needed_on(
-        self, other: NodeId, code_ids: set[bytes], search: CodeSearch
+        self,
+        other: NodeId,
+        code_ids: set[bytes],
+        search: CodeSearch,
+        *,
+        callable_only: bool = False,
     ) -> set[bytes]:
         """Do needed() on any node. Raises ClusterError if that node is out of reach."""
         cluster = self._node.cluster
@@ -96,7 +103,7 @@ class CodeHolders:
             return await self.needed(code_ids, search)
         needed: set[bytes] = set()
         for page in _pages(code_ids):
-            request = peer_messages.FindCode(code=page, search=search)
+            request = peer_messages.FindCode(code=page, search=search, callable_only=callable_only)
             reply = await cluster.members.request(other, request, peer_messages.CodeFound)
             needed.update(reply.code)
         return needed
@@ -104,6 +111,8 @@ class CodeHolders:
     async def _on_find(
         self, _peer: NodeId, message: peer_messages.FindCode
     ) -> peer_messages.CodeFound:
+        if message.callable_only:
+            return peer_messages.CodeFound(code=sorted(self._callable().intersection(message.code)))
         needed = await self.needed(set(message.code), message.search)
         return peer_messages.CodeFound(code=sorted(needed))
 
@@ -151,6 +160,38 @@ class CodeHolders:
 
     def process_died(self, process_id: bytes) -> None:
         self._requests.peer_lost(process_id, "it has died")
+
+    # -- for the workers (actors/tasks/loaded_functions.py) --------------------------------------
+
+    async def dropped(self, uses: Sequence[FunctionUse]) -> list[FunctionUse]:
+        """Return those of a worker's functions that no process on their owner's node can call."""
+        node, cluster = self._node, self._node.cluster
+
+        async def ask(other: NodeId) -> list[FunctionUse]:
+            asked = [each for each in uses if node_of(each.owner) == other]
+            held = {each.function_id for each in asked}
+            if cluster is None or other == node.node_id:
+                # A task on a leased worker may overtake the registration of its class.
+                latest, held = dict(sorted(node.scheduler.classes)), self._callable()
+                asked = [
+                    each
+                    for each in asked
+                    if each.class_no < latest.get(each.owner, 0)
+                    or each.owner not in node.processes.by_id
+                ]
+            elif other in cluster.members or other in cluster.membership.living:
+                with suppress(errors.ClusterError):  # The worker asks again later.
+                    held = await self.needed_on(other, held, CodeSearch.SPECS, callable_only=True)
+            else:
+                held.clear()
+            return [each for each in asked if each.function_id not in held]
+
+        answers = await gather(*map(ask, sorted({node_of(each.owner) for each in uses})))
+        return [each for answer in answers for each in answer]
+
+    def _callable(self) -> set[bytes]:
+        classes, dropped = self._node.scheduler.classes, self._node.scheduler.dropped
+        return {each.spec.function_id for key, each in classes.items() if key not in dropped}
 
     # -- what this node has ----------------------------------------------------------------------
 

@@ -3,15 +3,11 @@
 An id is gone if no node holds it. While the node that created an id is alive, only that node can
 hold it. After that, any node may keep the calls of the process, or may have taken over the actor,
 so all nodes are asked. A node that does not answer may hold anything: a partition is no death.
-
-A worker also asks which functions it may unload (actors/tasks/loaded_functions.py). The node of
-each function's owner knows that from the owner's task classes.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -19,7 +15,6 @@ from zray.errors import ClusterError
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.roles import Role
-from zray.protocol.rows import FunctionUse
 
 from ..processes.futures import gather
 
@@ -42,38 +37,11 @@ def on_find_gone(node: Node, worker: Process, rpc: messages.FindGone) -> None:
         else:  # The answer must follow the last calls that were relayed to the worker.
             node.cluster.relays.when_delivered(worker.process_id, send)
 
-    node.loop.spawn(_answer_for_functions(node, worker, rpc) if rpc.functions else answer())
+    async def answer_for_functions() -> None:
+        dropped = await node.code_holders.dropped(rpc.functions)
+        node.sender.send(worker.process_id, messages.Gone([], dropped))
 
-
-async def _answer_for_functions(node: Node, worker: Process, rpc: messages.FindGone) -> None:
-    async def ask(other: NodeId) -> Sequence[FunctionUse]:
-        uses, cluster = [e for e in rpc.functions if node_of(e.owner) == other], node.cluster
-        if cluster is None or not _is_other_node(cluster, other):
-            return _dropped(node, uses)
-        request = peer_messages.FindHeld(ids=[], functions=uses)
-        try:
-            reply = await cluster.members.request(other, request, peer_messages.Held, _REPLY_S)
-        except ClusterError:
-            return []
-        return reply.dropped
-
-    answers = await gather(*map(ask, sorted({node_of(each.owner) for each in rpc.functions})))
-    node.sender.send(worker.process_id, messages.Gone([], [e for part in answers for e in part]))
-
-
-def _dropped(node: Node, uses: Sequence[FunctionUse]) -> list[FunctionUse]:
-    """Return the functions of which their owners have no task class any more."""
-    classes = node.scheduler.classes if uses else {}
-    living = classes.keys() - node.scheduler.dropped
-    held = {(owner, classes[owner, number].spec.function_id) for owner, number in living}
-    # A task on a leased worker may overtake the registration of its class.
-    latest = dict(sorted(classes))
-    return [
-        each
-        for each in uses
-        if (each.owner, each.function_id) not in held
-        and (each.class_no < latest.get(each.owner, 0) or each.owner not in node.processes.by_id)
-    ]
+    node.loop.spawn(answer_for_functions() if rpc.functions else answer())
 
 
 async def on_peer_request(
@@ -82,8 +50,7 @@ async def on_peer_request(
     def is_held(any_id: bytes) -> bool:
         return _holds(cluster.node, any_id) or _is_other_node(cluster, node_of(any_id))
 
-    dropped = _dropped(cluster.node, request.functions)
-    return peer_messages.Held(ids=[*filter(is_held, request.ids)], dropped=dropped)
+    return peer_messages.Held(ids=[*filter(is_held, request.ids)])
 
 
 def _holds(node: Node, any_id: bytes) -> bool:

@@ -8,7 +8,7 @@ A message names the roles that may send it and the ids that it may contain, and
 brokers/peers/validation.py enforces both. Its handler is registered with Members.on().
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 from typing import Annotated, Any, ClassVar, Literal
 
 from msgspec import Meta, Struct, field
@@ -36,7 +36,7 @@ from .journal_records import Holder
 from .link_packets import Lane
 from .purposes import Purpose
 from .roles import Role
-from .rows import ActorAge, ActorStatus, CallsToKeep, FunctionUse, MethodCall
+from .rows import ActorAge, ActorStatus, CallsToKeep, MethodCall
 from .specs import check_actor_spec
 from .version import HANDSHAKE_VERSION, Release, own_release
 
@@ -567,17 +567,12 @@ class FindHeld(Request, tag=228, kw_only=True):
 
     senders = _ALL
     ids: list[CallerId]
-    functions: Sequence[FunctionUse] = ()
 
 
 class Held(Reply, tag=229, kw_only=True):
-    """The reply to FIND_HELD: the ids that are alive, or whose calls the sender keeps.
-
-    dropped has those of the functions that their owners can no longer call.
-    """
+    """The reply to FIND_HELD: the ids that are alive, or whose calls the sender keeps."""
 
     ids: list[CallerId]
-    dropped: Sequence[FunctionUse] = ()
 
 
 class RenewActorLease(PeerMessage, tag=153):
@@ -1116,11 +1111,15 @@ class PinCode(PeerMessage, tag=247):
 
 
 class FindCode(Request, tag=248, kw_only=True):
-    """Asks which of these entries of the function table the receiver still needs."""
+    """Asks which of these entries of the function table the receiver still needs.
+
+    With callable_only, the receiver need only list the functions that its processes can call.
+    """
 
     uses_barrier = False
     code: list[CodeId]
     search: messages.CodeSearch
+    callable_only: bool = False
 
 
 class CodeFound(Reply, tag=249, kw_only=True):
