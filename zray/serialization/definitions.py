@@ -3,16 +3,40 @@
 cloudpickle rejects these or pickles them by name, and a worker cannot look up a name in the
 program's __main__. functools.singledispatch needs the weak dictionaries. A type variable or alias
 of an importable module is still pickled by name.
+
+A few objects of libraries are the reverse case: pickle copies them, but each process has its own.
 """
 
 from __future__ import annotations
 
+import sys
 import typing
 import weakref
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from types import FunctionType
+from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any
+
+
+def reduce_singleton(value: Any) -> Any:
+    """Return the reduction of an object that must not be copied, or None.
+
+    After `from random import choice`, a copy would ignore random.seed(), and would draw the same
+    numbers in each worker.
+    """
+    if (kind := type(value)) is MethodType or kind is BuiltinFunctionType:
+        name, modules = getattr(value, "__name__", ""), ["random", "numpy.random"]
+        modules += ["os"] * (name == "urandom")  # A journal records only os.urandom, not posix's.
+    elif kind.__module__ == "dataclasses":
+        name, modules = "MISSING", ["dataclasses"]
+    else:
+        return None
+    for module in modules:
+        if getattr(sys.modules.get(module), name, None) is value:
+            from pkgutil import resolve_name
+
+            return resolve_name, (f"{module}:{name}",)
+    return None
 
 
 def _reduce_property(descriptor: cached_property[Any]) -> Any:

@@ -40,6 +40,7 @@ from . import (
     stored_names,
 )
 from .blob import PLAIN
+from .definitions import reduce_singleton
 from .reducers import by_value_pickler, custom_reducers, dump_by_value, install_tensor_reducer
 from .snapshots import is_by_reference
 from .start_hook import UNSET, Transient
@@ -274,7 +275,7 @@ def _pickler() -> Any:
             elif kind is object:
                 reduced = self.reduce_object(value)
             elif kind is MethodType:
-                reduced = stored_names.reduce_method(value)
+                reduced = reduce_singleton(value) or stored_names.reduce_method(value)
             elif kind in custom_reducers:
                 return NotImplemented
             elif issubclass(kind, Enum):

@@ -19,6 +19,7 @@ from zray.protocol import knobs
 
 from . import arrays, class_cache, closures, enum_members
 from .contained_refs import implicit_collectors, implicit_refs
+from .definitions import reduce_singleton
 from .reducers import (
     BufferCallback,
     custom_reducers,
@@ -113,7 +114,7 @@ class _FastPickler(pickle.Pickler):
         if module in _LATE_REDUCERS and _LATE_REDUCERS[module]():
             return self.reducer_override(value)
         self.may_name_main = True
-        return NotImplemented
+        return reduce_singleton(value) or NotImplemented
 
 
 _idle: list[_FastPickler] = []

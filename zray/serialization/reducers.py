@@ -24,7 +24,7 @@ from zray.errors import SerializationError
 
 from . import class_state, enum_members, main_module, sentinels, sources, tensors
 from .annotations import annotations_of
-from .definitions import REDUCERS
+from .definitions import REDUCERS, reduce_singleton
 from .set_literals import with_stable_sets
 
 Reducer = Callable[[Any], Any]
@@ -139,8 +139,8 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
                 if issubclass(type(value), Enum) and type(value) not in custom_reducers:
                     return enum_members.reduce_in_message(value) or reduced
                 if self.sentinels and type(value) not in custom_reducers:
-                    return self.sentinels.get(id(value), reduced)
-                return reduced
+                    reduced = self.sentinels.get(id(value), reduced)
+                return reduce_singleton(value) or reduced
             if isinstance(value, type):
                 self.sentinels |= sentinels.reductions(value)
                 return class_state.amend_reduction(value, reduced, persistent=persistent)

@@ -2,8 +2,10 @@
 
 import random
 import secrets
+from random import randint
 
 import numpy as np
+from numpy.random import normal
 
 from harness.items import GLOBAL_SEED, GLOBAL_STATE, call, item
 
@@ -130,3 +132,10 @@ def roll():
 @item(*[call(5)] * 4, traits=[GLOBAL_STATE])
 def roll_through_helper(count):
     return [roll() for _ in range(count)]
+
+
+@item(call(1), call(2))
+def imported_by_name(seed):
+    random.seed(seed)
+    np.random.seed(seed)
+    return randint(0, 10**9), normal()

@@ -194,3 +194,8 @@ def parse_and_log(text):
         return lines[0], lines[3].strip(), lines[-1]
     finally:
         log.removeHandler(handler)
+
+
+@item(call(), call())
+def required_fields():
+    return [each.name for each in dataclasses.fields(Job) if each.default is dataclasses.MISSING]
