@@ -118,15 +118,48 @@ def test_a_worker_gets_the_changes_of_the_driver_and_warns_of_a_conflict(place, 
     assert "both changed the global 'LOG'" in warning
 
 
-@pytest.fixture(params=["own node", "other node"])
-def one_worker(request, own_nodes):
+REPLACED = """
+@np.vectorize(otypes=[int])
+def scaled(item):
+    return item * SCALE
+
+@zray.remote(num_cpus=0, resources={"device": 1})
+class Model:
+    def predict(self, item):
+        return item
+
+def work(item):
+    return zray.get(MODEL.predict.remote(int(scaled([item])[0])), timeout=30)
+
+zray.init(num_cpus=1, resources={"device": 1})
+with OURS(1) as pool:
+    for SCALE in 1, 2, 3:
+        MODEL = Model.remote()
+        zray.get(MODEL.predict.remote(0), timeout=30)
+        print(*pool.map(work, [1]))
+"""
+
+
+@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+def test_a_worker_keeps_no_actor_or_setting_that_the_driver_has_replaced(place, kind):
+    assert place.drive(START + REPLACED, kind, env=LOCAL).split() == ["1", "2", "3"]
+
+
+@pytest.fixture(params=["own node", "other node", "remote driver"])
+def one_worker(request, place):
     if request.param == "own node":
         with zray.init("local", num_cpus=1):
             yield
         return
     with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         head, _other = cluster.add_node(num_cpus=0), cluster.add_node(num_cpus=1)
-        with zray.init(head.directory):
+        options = {"address": head.directory}
+        if request.param == "remote driver":
+            keys = str(place.folder / "keys")
+            issue = "keys", "issue", "me", "--role", "client", "--dir", cluster.keys, "--out", keys
+            place.run(*issue).check_returncode()
+            options = {"address": f"zray://{head.address}", "keys": keys}
+        with zray.init(**options):
             yield
 
 

@@ -45,7 +45,7 @@ class _PoolWorker:
     """The actor that serves as one worker of the pool."""
 
     def __init__(self, initializer: Callable[..., Any] | None, initargs: tuple[Any, ...]) -> None:
-        self._globals = WorkerGlobals()
+        self._globals = WorkerGlobals(assigns_for_good=True)
         if initializer is not None:
             self._globals.initialize(initializer, initargs)
 

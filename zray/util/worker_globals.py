@@ -38,11 +38,15 @@ class _Scope(NamedTuple):
     owner: str | type
     variables: Any
 
-    def assign(self, name: str, value: Any) -> None:
-        if not isinstance(self.owner, type):
-            self.variables[name] = value
-        elif self.variables.get(name, self) is not value:
-            type.__setattr__(self.owner, name, value)
+    def update(self, values: Mapping[_Name, Any]) -> None:
+        """Assign those of the values that belong to this scope."""
+        for (owner, name), value in values.items():
+            if owner != self.owner or self.variables.get(name, self) is value:
+                continue
+            if isinstance(owner, type):
+                type.__setattr__(owner, name, value)
+            else:
+                self.variables[name] = value
 
 
 class _Change(NamedTuple):
@@ -50,7 +54,9 @@ class _Change(NamedTuple):
 
     value: Any
     origin: Any = None
-    """The driver's digest from before a call changed it in place. None if the change is final."""
+    """The driver's digest from before the change. None if the change is final."""
+    scopes: tuple[_Scope, ...] = ()
+    """The globals of the functions inside the value, which belong to an earlier copy."""
 
 
 class _Scanner(_ByValuePickler):  # type: ignore[misc]
@@ -67,6 +73,7 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
         self.objects: dict[int, Any] = {}
         """The functions and instances so far."""
         self._definitions: list[Any] = []
+        self.ref_count = 0
 
     def digest(self, value: Any) -> Any:
         """Return a value that is equal for equal copies. It does not cover their scopes."""
@@ -80,7 +87,7 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
         except Exception:  # Such as an object that has opened a connection since its arrival.
             return "cannot be pickled"
         finally:
-            contained_refs.stop(refs)
+            self.ref_count += len(contained_refs.stop(refs))
         return self._hash.digest(), self._definitions
 
     def reducer_override(self, value: Any) -> Any:
@@ -113,13 +120,15 @@ class _Copy:
         outer, scanner = _Scanner(reads_buffers=False), _Scanner()
         if main_module.received:  # Otherwise no code of the script is here.
             outer.digest(arguments)
+            outer.ref_count = 0
         self.is_top_level = type(function) is FunctionType and "<" not in function.__qualname__
         self.digest = (scanner if self.is_top_level else outer).digest(function)
         reached = scanner.scopes | outer.scopes
         self.scopes: list[_Scope] = []
         self.values: dict[_Name, Any] = {}
         self.digests: dict[_Name, Any] = {}
-        self._reaches: dict[_Name, dict[int, _Scope]] = {}
+        self.reaches: dict[_Name, dict[int, _Scope]] = {}
+        self.with_refs: list[_Name] = []
         while found := [*reached.values()][len(self.scopes) :]:
             self.scopes += found
             for owner, variables in found:
@@ -127,12 +136,16 @@ class _Copy:
                     self.values[name := (owner, variable)] = value
                     # An unchanged class arrives with the same objects (class_cache.py).
                     if last is not None and last.values.get(name, self) is value:
-                        self.digests[name], scanner.scopes = last.digests[name], last._reaches[name]
+                        self.digests[name], scanner.scopes = last.digests[name], last.reaches[name]
                     else:
-                        scanner.scopes = {}
+                        scanner.scopes, ref_count = {}, scanner.ref_count
                         self.digests[name] = scanner.digest(value)
-                    self._reaches[name] = scanner.scopes
+                        if scanner.ref_count > ref_count:
+                            self.with_refs.append(name)
+                    self.reaches[name] = scanner.scopes
                     reached |= scanner.scopes
+        self.has_refs = bool(outer.ref_count or scanner.ref_count)
+        """Whether it would keep actors or objects alive, so that it must not outlast its call."""
         self.is_separate = all(
             isinstance(each.owner, type) for each in outer.scopes.values()
         ) and outer.objects.keys().isdisjoint(map(id, self.values.values()))
@@ -141,17 +154,21 @@ class _Copy:
     def may_replace(self, later: _Copy) -> bool:
         return later.is_separate and (self.digest, self.digests) == (later.digest, later.digests)
 
-    def install_classes(self) -> None:
+    def install(self) -> None:
         """Undo the arrival of later copies, which have the same class objects."""
-        for (owner, name), value in self.values.items():
-            if isinstance(owner, type):
-                _Scope(owner, vars(owner)).assign(name, value)
+        for scope in self.scopes:
+            scope.update(self.values)
 
 
 class WorkerGlobals:
-    """The changes that one worker has made to globals and to the attributes of classes."""
+    """The changes that one worker has made to globals and to the attributes of classes.
 
-    def __init__(self) -> None:
+    Args:
+        assigns_for_good: a global that the worker assigns ignores the driver's later changes.
+    """
+
+    def __init__(self, *, assigns_for_good: bool = False) -> None:
+        self._assigns_for_good = assigns_for_good
         self._changes: dict[_Name, _Change] = {}
         self._copies: dict[str, _Copy] = {}
         self._last: _Copy | None = None
@@ -166,7 +183,7 @@ class WorkerGlobals:
         with self.calling(initializer, arguments) as function:
             function(*arguments)
         self._switch_to(None)
-        self._changes = {name: _Change(each.value) for name, each in self._changes.items()}
+        self._changes = {name: each._replace(origin=None) for name, each in self._changes.items()}
 
     @contextlib.contextmanager
     def calling(self, function: Any, arguments: Any) -> Generator[Any]:
@@ -180,28 +197,46 @@ class WorkerGlobals:
             yield function  # A module keeps its own globals, and no code of the script is here.
             return
         copy = self._select(_Copy(function, arguments, self._last))
-        for scope in copy.scopes:
-            for (owner, name), change in self._changes.items():
-                if owner == scope.owner:
-                    scope.assign(name, change.value)
-        before = [{**each.variables} for each in copy.scopes]
+        scopes = {id(each.variables): each for each in copy.scopes}
+        for scope in (each for change in self._changes.values() for each in change.scopes):
+            if id(scope.variables) not in scopes:
+                scopes[id(scope.variables)] = scope
+                scope.update(copy.values)
+        for scope in scopes.values():
+            scope.update({name: each.value for name, each in self._changes.items()})
+        before = [{**each.variables} for each in scopes.values()]
         try:
             yield copy.function
         finally:
-            for (owner, variables), earlier in zip(copy.scopes, before, strict=True):
+            for (owner, variables), earlier in zip(scopes.values(), before, strict=True):
                 for name, value in _own_variables(variables).items():
                     if earlier.get(name, self) is not value:
-                        self._changes[owner, name] = _Change(value)
+                        self._on_assigned((owner, name), value, copy)
+            if copy.has_refs:
+                self._release(copy)
+
+    def _release(self, copy: _Copy) -> None:
+        """Keep only the changes of a copy, and none of its other handles and references."""
+        self._switch_to(None)
+        for scope in (each for change in self._changes.values() for each in change.scopes):
+            for owner, name in copy.with_refs:
+                if owner == scope.owner:
+                    scope.variables.pop(name, None)
+
+    def _on_assigned(self, name: _Name, value: Any, copy: _Copy) -> None:
+        origin = self._changes[name].origin if name in self._changes else copy.digests.get(name)
+        is_final = self._assigns_for_good and isinstance(name[0], str)
+        self._changes[name] = _Change(value, None if is_final else origin)
 
     def _select(self, copy: _Copy) -> _Copy:
         name = copy.function.__qualname__ if copy.is_top_level else ""
         if (previous := self._copies.get(name)) and previous.may_replace(copy):
             copy = previous
-            copy.install_classes()
+            copy.install()
         if copy is not self._last:
             self._switch_to(copy)
             self._resolve_conflicts(copy)
-        if name:
+        if name and not copy.has_refs:
             self._copies[name] = copy
         return copy
 
@@ -215,12 +250,13 @@ class WorkerGlobals:
             if name in self._changes or isinstance(value, _CODE):
                 continue
             if scanner.digest(value) != last.digests[name]:
-                self._changes[name] = _Change(value, last.digests[name])
+                scopes = tuple(e for e in last.reaches[name].values() if isinstance(e.owner, str))
+                self._changes[name] = _Change(value, last.digests[name], scopes)
 
     def _resolve_conflicts(self, copy: _Copy) -> None:
-        """Give up each change in place to a variable that the driver has changed too."""
+        """Give up each change to a variable that the driver has changed too."""
         for name in self._changes.keys() & copy.digests.keys():
-            value, origin = self._changes[name]
+            value, origin, _scopes = self._changes[name]
             if origin in (None, copy.digests[name]) or value is copy.values[name]:
                 continue
             del self._changes[name]
@@ -230,7 +266,7 @@ class WorkerGlobals:
                 print(
                     f"zray: the driver and a worker have both changed the global {name[1]!r}, and"
                     " the worker now continues with the driver's value. Pass that value as an"
-                    " argument, or let the worker assign a global of its own",
+                    " argument, or give the worker a global of its own",
                     file=sys.stderr,
                 )
 
