@@ -63,7 +63,7 @@ class SourceFinder:
             select = partial(self._select, name, spec.origin, is_reload=target is not None)
             if type(spec.loader) in (SourceFileLoader, _Loader):
                 spec.loader = _Loader(name, spec.origin, select)
-            else:  # A library instruments the module with its own loader.
+            elif has_file(spec.loader):  # A library instruments the module with its own loader.
                 spec.loader.path = select().path
         return spec
 
@@ -109,6 +109,11 @@ def find_after(
             finally:
                 _running.discard(call)
     return None
+
+
+def has_file(loader: SourceFileLoader) -> bool:
+    """Return False for a loader that takes a module's text from somewhere else."""
+    return type(loader).get_data is SourceFileLoader.get_data or os.path.exists(loader.path)
 
 
 def _may_have_stale_bytecode(path: str) -> bool:

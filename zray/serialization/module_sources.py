@@ -29,7 +29,14 @@ from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 
-from zray.host.source_finder import SourceFile, SourceFinder, find_after, is_installed, texts
+from zray.host.source_finder import (
+    SourceFile,
+    SourceFinder,
+    find_after,
+    has_file,
+    is_installed,
+    texts,
+)
 from zray.host.stdlib_patches import patch
 from zray.protocol.packing import packb, unpackb
 
@@ -175,6 +182,8 @@ class ModuleSources(SourceFinder):
         def get_code(loader: SourceFileLoader, module: str) -> CodeType | None:
             path = os.fspath(loader.path)
             if module.partition(".")[0] == "zray" or not self._is_own(module, path):
+                return _get_code(loader, module)
+            if not has_file(loader):
                 return _get_code(loader, module)
             source = self._load_file(module, path)
             if self.on_load is not None:

@@ -6,6 +6,7 @@ its source and the second of the last change.
 
 import csv
 import importlib
+import importlib.machinery
 import importlib.resources
 import importlib.util
 import inspect
@@ -124,3 +125,14 @@ def save_and_load(values):
     path.write_bytes(pickle.dumps(Weights(values)))
     loaded = pickle.loads(path.read_bytes())
     return loaded, isinstance(loaded, Weights)
+
+
+@item(call(1), call(2))
+def load_from_bundle(number):
+    class BundleLoader(importlib.machinery.SourceFileLoader):
+        def get_data(self, path):
+            return f"VALUE = {number}".encode()
+
+    spec = importlib.util.spec_from_loader("plugin", BundleLoader("plugin", "bundle/plugin.py"))
+    spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+    return module.VALUE
