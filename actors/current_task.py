@@ -9,6 +9,7 @@ import sys
 from contextvars import ContextVar
 from dataclasses import dataclass
 from threading import get_ident
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from zray.client.core_worker import CoreWorker
@@ -124,3 +125,10 @@ def cancel_children(runtime: CoreWorker, children: list[int] | None) -> None:
                         runtime.tasks.cancel_number(batch.first + item, recursive=True)
         else:
             runtime.tasks.cancel_number(number, recursive=True)
+
+
+def separate_decimal_context() -> None:
+    """Copy the decimal context, which programs change in place, and copy_context() shares."""
+    decimal: Any = sys.modules.get("decimal")
+    if hasattr(decimal, "setcontext"):
+        decimal.setcontext(decimal.getcontext().copy())

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import itertools
-import sys
 import time
 from collections.abc import Callable
 from heapq import heappop, heappush
 from threading import get_ident
-from typing import Any
 
 from .. import current_task
 from ..execution_context import ExecutionContext
@@ -36,10 +34,7 @@ class Hub:
     def variables_for_key(self) -> contextvars.Context:
         """Return the context variables of a new activation."""
         variables = self.variables.copy()
-        decimal: Any = sys.modules.get("decimal")
-        if hasattr(decimal, "setcontext"):
-            # Programs change this context in place, so a shallow copy would share it.
-            variables.run(decimal.setcontext, variables.run(decimal.getcontext).copy())
+        variables.run(current_task.separate_decimal_context)
         return variables
 
     def soon(self, callback: Callback) -> None:

@@ -139,7 +139,7 @@ def shared_tasks(candidates: Iterable[Work], cls: type, value: Any) -> dict[Work
     outside = {task: frame for task, frame in frames.items() if package_of(frame) != "asyncio"}
     if not frames:
         return {}
-    public = global_objects(cls, (v for each in outside.values() for v in each.f_globals.values()))
+    public = _global_ids(cls, frames, [each.f_globals for each in outside.values()])
     private = reachable(attributes_of(value).values(), cls)
 
     def may_be_shared(task: Work, frame: FrameType) -> bool:
@@ -158,6 +158,27 @@ def shared_tasks(candidates: Iterable[Work], cls: type, value: Any) -> dict[Work
         for task in frames
         if any(each in certain or each in possible for each in lineage_of(task))
     }
+
+
+class _Search(NamedTuple):
+    """The ids of the global objects, and the tasks that existed when they were found."""
+
+    ids: set[int]
+    tasks: WeakSet[Any]
+    namespaces: set[int]
+
+
+_searches = WeakKeyDictionary[type, _Search]()
+
+
+def _global_ids(cls: type, tasks: Iterable[Any], namespaces: list[dict[str, Any]]) -> set[int]:
+    """Search the globals once for all present tasks, because a shard evicts keys by thousands."""
+    search, tasks, needed = _searches.get(cls), [*tasks], {*map(id, namespaces)}
+    if search is None or needed - search.namespaces or any(t not in search.tasks for t in tasks):
+        ids = {*global_objects(cls, (value for each in namespaces for value in each.values()))}
+        present = WeakSet(asyncio.all_tasks(tasks[0].get_loop()))
+        search = _searches[cls] = _Search(ids, present, needed)
+    return search.ids
 
 
 def variables_of(work: Work, cls: type) -> Iterator[Any]:

@@ -9,18 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import dis
+import gc
 import queue
 from collections import Counter, defaultdict
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Collection, Container, Iterable, Iterator
 from inspect import getattr_static
 from itertools import islice
 from threading import Thread
-from types import CodeType, FunctionType
+from types import AsyncGeneratorType, CodeType, FrameType, FunctionType
 from typing import Any
 
 from zray.serialization.start_hook import attributes_of
 
-from .references import frames_of, is_users_module, package_of
+from .references import coroutines_of, frames_of, is_users_module, package_of
 from .resources import CONTAINERS, QUEUES, members_of
 
 Work = asyncio.Task[Any] | Thread
@@ -40,7 +41,11 @@ def consumed_by(work: Work, others: Container[CodeType] = ()) -> dict[Any, set[s
     Args:
         others: the functions that other tasks run. The task that starts them is no consumer.
     """
-    frames = [each for each in frames_of(work) if is_users_module(package_of(each))]
+    frames = frames_of(work)
+    if isinstance(work, asyncio.Task):  # An `async for` may read the queue through a generator.
+        held = gc.get_referents(*(each for each, _frame in coroutines_of(work)))
+        frames += [f for each in held if type(each) is AsyncGeneratorType and (f := each.ag_frame)]
+    frames = [each for each in frames if is_users_module(package_of(each))]
     stack = [(each.f_code, {**each.f_globals, **each.f_locals}) for each in frames]
     calls, seen = defaultdict[Any, set[str]](set), {each.f_code for each in frames}
     while stack:
@@ -57,7 +62,8 @@ def consumed_by(work: Work, others: Container[CodeType] = ()) -> dict[Any, set[s
                     method = value.__code__
                     if method not in seen and method not in others:
                         seen.add(method)
-                        stack.append((method, {**value.__globals__, "self": owner}))
+                        receiver = dict.fromkeys(method.co_varnames[:1], owner)
+                        stack.append((method, value.__globals__ | receiver))
             elif any(each in instruction.opname for each in ("LOAD_FAST", "DEREF", "GLOBAL")):
                 value = variables.get(name[-1] if type(name) is tuple else name)
             else:
@@ -84,8 +90,9 @@ def find_consumers(candidates: Iterable[Work], everything: Collection[Work]) -> 
     def is_busy(work: Work, queues: dict[Any, set[str]]) -> bool:
         if counted := [each for each, names in queues.items() if "task_done" in names]:
             return any(map(_has_unfinished, counted))
-        if not any("get" in names for names in queues.values()):
-            return not (all(each.empty() for each in queues) and _is_between_polls(work))
+        polls = any(names & {"empty", "qsize", "get_nowait"} for names in queues.values())
+        if polls and _sleeps_without_item(work):
+            return not all(each.empty() for each in queues)
         if (awaited := awaited_queue(work)) is None:
             awaited = next((each for each in queues if proxies[each] > 0), None)
             proxies[awaited] -= 1
@@ -95,36 +102,39 @@ def find_consumers(candidates: Iterable[Work], everything: Collection[Work]) -> 
 
 
 def holds_batch(work: Work, value: Any) -> bool:
-    """Return whether a consumer has items in a local list that it will read again.
+    """Return whether a consumer without task_done() has appended items to a local list.
 
     The lists of the instance `value` do not count, because an upgrade saves them.
     """
     saved = {*map(id, attributes_of(value).values())}
-    for frame in (each for each in frames_of(work) if is_users_module(package_of(each))):
-        variables = frame.f_locals.items()
-        lists = {k for k, v in variables if type(v) is list and v and id(v) not in saved}
-        lists -= {*frame.f_code.co_varnames[: frame.f_code.co_argcount]}
-        for each in dis.get_instructions(frame.f_code):
-            if each.offset > frame.f_lasti and each.opname.startswith(("LOAD_FAST", "STORE_FAST")):
-                names = each.argval if type(each.argval) is tuple else (each.argval,)
-                if each.opname.startswith("LOAD") and lists.intersection(names):
-                    return True
-                lists.discard(names[0])
-    return False
+    return any(
+        type(each) is list and each and id(each) not in saved
+        for frame in frames_of(work)
+        if "append" in frame.f_code.co_names and "task_done" not in frame.f_code.co_names
+        for each in _live_values(frame)
+    )
 
 
-def _is_between_polls(work: Work) -> bool:
-    """Return whether a task sleeps, and does nothing else before its loop's end or next poll."""
+def _sleeps_without_item(work: Work) -> bool:
     frames = frames_of(work)
-    if [each.f_code for each in frames[1:]] != [asyncio.sleep.__code__]:
-        return False
-    for each in dis.get_instructions(frames[0].f_code):
-        if each.offset > frames[0].f_lasti:
-            if each.opname == "JUMP_BACKWARD" or each.argval in ("empty", "qsize", "get_nowait"):
-                return True
-            if each.opname.startswith(("CALL", "STORE_ATTR", "STORE_SUBSCR")):
-                break
-    return False
+    is_asleep = [each.f_code for each in frames[1:]] == [asyncio.sleep.__code__]
+    return is_asleep and all(
+        isinstance(each, QUEUES) for each in _live_values(frames[0], until="JUMP_BACKWARD")
+    )
+
+
+def _live_values(frame: FrameType, until: str = "") -> Iterator[Any]:
+    """Yield the local variables, but no arguments, that later lines read before assigning them."""
+    code, variables = frame.f_code, frame.f_locals
+    names = variables.keys() - code.co_varnames[: code.co_argcount]
+    for each in dis.get_instructions(code) if is_users_module(package_of(frame)) else ():
+        if each.offset > frame.f_lasti and each.opname == until:
+            return
+        if each.offset > frame.f_lasti and each.opname.startswith(("LOAD_FAST", "STORE_FAST")):
+            used = names.intersection(each.argval if type(each.argval) is tuple else [each.argval])
+            names -= used
+            if each.opname.startswith("LOAD"):
+                yield from (variables[name] for name in used)
 
 
 def _has_unfinished(items: Any) -> bool:

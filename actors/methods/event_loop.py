@@ -294,8 +294,11 @@ class EventLoop:
             method = instance.methods.get(call.method) or instance.find_method(call)
             if method is not None and (method.asynchronous or call.returns == STREAMING):
                 self._tasks[call] = self.create_unwatched(self._run(instance, group, method, call))
-            elif instance.variables:
+            elif instance.variables and context.shared:  # Other actors must not see them.
                 copy_context().run(self._run_with_variables, instance, call)
+                finished = call
+            elif instance.variables:
+                self._run_with_variables(instance, call)
                 finished = call
             else:
                 self._run_inline(instance, call)
@@ -312,7 +315,7 @@ class EventLoop:
     def _run_with_variables(self, instance: Instance, call: ActorCall) -> None:
         instance.load_variables()
         self._run_inline(instance, call)
-        instance.save_variables()
+        instance.variables = {each: each.get(value) for each, value in instance.variables.items()}
 
     def _run_inline(self, instance: Instance, call: ActorCall) -> None:
         """Run a synchronous method without an asyncio task, which would often cost more."""

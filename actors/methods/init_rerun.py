@@ -136,7 +136,8 @@ class _Guard:
 
         def read(target: Any, name: str) -> Any:
             if is_from_init(target, name):
-                if type(saved := self.saved[name]) in QUEUES and saved.full():
+                is_full = type(saved := self.saved[name]) in QUEUES and saved.full()
+                if is_full and "put" in sys._getframe(1).f_code.co_names:
                     raise _changed(name)  # A put() would block for ever, before any check.
                 if name not in self._read:
                     self._read |= self.checksums([name])

@@ -36,6 +36,7 @@ from zray.serialization.start_hook import (
     transient_since,
 )
 
+from .. import current_task
 from ..actor_call import ActorCall
 from ..work_queue import group_of
 from .background_work import Construction
@@ -308,6 +309,7 @@ class Instance:
     def load_variables(self) -> None:
         for variable, value in self.variables.items():
             variable.set(value)
+        current_task.separate_decimal_context()
 
     def stop_started(self) -> None:
         """Let an instance that is being replaced release what its __zray_start__ has acquired."""

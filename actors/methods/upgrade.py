@@ -73,7 +73,8 @@ class Upgrades:
             except NotUpgradableError as error:
                 return str(error)
             except errors.ZrayError as error:
-                return f"its state can't be saved: {error}"
+                advice = "Create attributes that can't be pickled in __zray_start__"
+                return f"its state can't be saved: {error}. {advice}"
         else:
             finish = partial(finish_tasks, instance.value, spec.drain_timeout_s)
             unfinished = () if instance.loop is None else instance.loop.call(finish)

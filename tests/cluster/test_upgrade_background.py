@@ -223,6 +223,20 @@ class Shipping:
             except asyncio.QueueEmpty:
                 await asyncio.sleep(0.01)
 
+    async def flushing(self):
+        while True:
+            await asyncio.sleep(0.01)
+            while not self.orders.empty():
+                await self.ship(await self.orders.get())
+
+    async def iterating(self):
+        async def items(orders):
+            while True:
+                yield await orders.get()
+
+        async for seconds in items(self.orders):
+            await self.ship(seconds)
+
     async def supervised(self):
         await asyncio.gather(self.uncounted(), self.uncounted())
 
@@ -244,6 +258,7 @@ class Cancelling(Shipping):
 
 
 KINDS = ["counted", "uncounted", "polling", "supervised", "spawning", "thread", "call", "pool"]
+KINDS += ["flushing", "iterating"]
 
 
 @pytest.mark.parametrize(

@@ -202,3 +202,24 @@ def test_a_state_that_becomes_unpicklable_is_reported_before_a_crash(run):
         get(guarded.open.remote())
         wait_for_warning("self.lock")
     """)
+
+
+def test_async_calls_begin_with_the_context_of_init_and_do_not_share_it(run):
+    assert not run("""
+        import decimal
+        zray.init(ADDRESS)
+
+        @zray.remote(**PLACED)
+        class Money:
+            def __init__(self):
+                decimal.getcontext().prec = 3
+                self.both = asyncio.Barrier(2)
+
+            async def third(self, more_digits):
+                decimal.getcontext().prec += more_digits
+                await self.both.wait()
+                return str(decimal.Decimal(1) / 3)
+
+        money = Money.remote()
+        assert get([money.third.remote(each) for each in (0, 2)]) == ["0.333", "0.33333"]
+    """)
