@@ -49,7 +49,6 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.host import node_directory
-from zray.host.boot_clock import boot_time
 from zray.host.resources import has_spare_cpus
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.endpoints import LISTENER_SUFFIX
@@ -232,7 +231,7 @@ class Node:
             shared_workers_max=cpus,
             is_referenced=lambda actor: actor in self.objects.entries,
             clock=lambda: self.loop.now,
-            boot_clock=boot_time,
+            boot_clock=self.loop.boot_clock,
             untried_node=self.scheduler.feasibility.untried_node,
             is_node_available=lambda node: (
                 self.cluster is None or self.cluster.journals.is_available(node)

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.host import installation, node_directory, node_port, resources
+from zray.host.boot_clock import boot_time
 from zray.host.malloc_tuning import HeapTrimmer
 from zray.host.slurm_allocation import Allocation
 from zray.journal.journal_store import JournalStore
@@ -180,7 +181,7 @@ def _open_node_io(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
         },
         object_store_bytes=capacity,
     )
-    loop = Loop(new_poller(), WakeupFd(), time.monotonic())
+    loop = Loop(new_poller(), WakeupFd(), time.monotonic(), boot_time)
     spill = settings.get("spill_directory")
     context = node_sockets.new_context()
     spilled = SpillStore(spill or os.path.join(directory, "spill"), shared=bool(spill))

@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from zray.host.boot_clock import boot_time
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.roles import Role
@@ -42,7 +41,7 @@ class ActorFailover:
         self.spec_replication = SpecReplication(
             lambda job: self._node.processes.jobs.get(job),
             self._pid_of,
-            boot_time,
+            self._node.loop.boot_clock,
         )
         self._jobs: set[str] = set()
         """The ended jobs of detached actors that were taken over. This node keeps their details in

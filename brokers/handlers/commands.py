@@ -10,7 +10,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.host.boot_clock import boot_time
 from zray.journal.journal import journal_exists, journal_path
 from zray.protocol import knobs, messages, outcome, peer_messages
 from zray.protocol.arguments import calls_in
@@ -384,7 +383,7 @@ def _gather_start(
             (actor.owner, endpoint),
             actor.lifecycle,
             list(_gpus(node, actor)),
-            ActorAge(actor.epoch, boot_time() - actor.born_at),
+            ActorAge(actor.epoch, node.loop.boot_clock() - actor.born_at),
         )
     )
     worker = node.workers.by_process.get(actor.worker)

@@ -31,9 +31,17 @@ class Loop:
         poller: a poller from new_poller().
         wakeup: interrupts a poll from another thread or from a signal handler.
         now: the value of time.monotonic().
+        boot_clock: a clock that also counts a suspend. By default it is `now`.
     """
 
-    def __init__(self, poller: select.epoll, wakeup: WakeupFd, now: float) -> None:
+    def __init__(
+        self,
+        poller: select.epoll,
+        wakeup: WakeupFd,
+        now: float,
+        boot_clock: Callable[[], float] | None = None,
+    ) -> None:
+        self.boot_clock = boot_clock or (lambda: self.now)
         self.now = now
         """The time at which this iteration began. All parts of the node use it as their clock."""
         self.stopping: str | None = None
