@@ -33,6 +33,8 @@ class _Loaded(NamedTuple):
 class LoadedFunctions:
     """The functions of one worker, by their ids."""
 
+    is_code_cache = True
+
     def __init__(self) -> None:
         self._recent: OrderedDict[bytes, _Loaded] = OrderedDict()
         self._older: dict[bytes, _Loaded] = {}

@@ -7,6 +7,7 @@ from tests.mutants.failover import HOMES
 from tests.mutants.fast_paths import SHORT_WAYS
 from tests.mutants.fault import Fault
 from tests.mutants.months import MONTHS
+from tests.mutants.plain_python import PLAIN_PYTHON
 from tests.mutants.raft import VOTERS
 from tests.mutants.recovery import RECOVERY
 from tests.mutants.retention import RETENTION
@@ -275,4 +276,5 @@ FAULTS = (
     *TRANSFERS,
     *RETENTION,
     *MONTHS,
+    *PLAIN_PYTHON,
 )

@@ -115,7 +115,7 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.Output: [_job(OURS), [["worker 7", False, "text"]]],
     peer_messages.CodeRequest: [bytes(16), _job(OURS)],
     peer_messages.PinCode: [_job(OURS), [bytes(16)]],
-    peer_messages.FindCode: [1, [bytes(16)], 1],
+    peer_messages.FindCode: [1, [bytes(16)], 1, True],
     peer_messages.CodeFound: [1, [bytes(16)]],
     peer_messages.OwnedJob: [bytes(16), {"job": _job(THEIRS), "cwd": None, "path": []}],
     peer_messages.Code: [bytes(16), b"code", {"job": _job(THEIRS), "cwd": None, "path": []}],

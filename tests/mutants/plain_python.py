@@ -1,0 +1,57 @@
+"""Mutants that make the code of users behave differently than in plain Python."""
+
+from __future__ import annotations
+
+from tests.mutants.fault import Fault
+
+PLAIN_PYTHON = (
+    Fault(
+        "plain-python: a worker unloads a function that its owner has",
+        "actors/tasks/loaded_functions.py",
+        "if oldest.uses:",
+        "if False:",
+        "tests/cluster/test_lasting_globals.py -k until_its_owner",
+    ),
+    Fault(
+        "plain-python: a Pool forgets changes in place",
+        "zray/util/worker_globals.py",
+        "if scanner.digest(value) != last.digests[name]:",
+        "if False:",
+        "tests/cluster/test_lasting_globals.py -k standard_library",
+    ),
+    Fault(
+        "plain-python: a key's seed is not stored",
+        "actors/keyed/turn_runner.py",
+        "executor.random.save(turn)",
+        "pass",
+        "tests/cluster/test_stored_generators.py",
+    ),
+    Fault(
+        "plain-python: an old journal replays with the cached Gaussian",
+        "actors/recovery/replay/replayer.py",
+        "not logged.keeps_gaussian",
+        "False",
+        "tests/cluster/test_stored_generators.py -k fixture",
+    ),
+    Fault(
+        "plain-python: a stored timer ignores a suspend",
+        "actors/recovery/timer_table.py",
+        "counts_suspend = True",
+        "counts_suspend = False",
+        "tests/cluster/test_suspend.py",
+    ),
+    Fault(
+        "plain-python: a key's lookup blocks its shard",
+        "zray/keyed_actors.py",
+        "is_shard = True",
+        "is_shard = False",
+        "tests/cluster/test_plain_waits.py -k look_up",
+    ),
+    Fault(
+        "plain-python: an eviction loses the work of a task",
+        "actors/keyed/activations.py",
+        "(had_tasks or hasattr(",
+        "(hasattr(",
+        "tests/cluster/test_upgrade_background.py -k an_eviction",
+    ),
+)
