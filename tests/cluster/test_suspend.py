@@ -53,5 +53,6 @@ PROGRAM = """
 @pytest.mark.parametrize("kind", ["actor", "key"])
 def test_a_timer_that_came_due_during_a_suspend_fires(place, kind, fate):
     site = place.program(CLOCKS, "sitecustomize.py", "site").parent
-    env = {"PYTHONPATH": str(site), "RESUMED": str(site / "resumed"), "ZRAY_ADDRESS": "local"}
+    path = ":".join(filter(None, [str(site), place.env.get("PYTHONPATH")]))
+    env = {"PYTHONPATH": path, "RESUMED": str(site / "resumed"), "ZRAY_ADDRESS": "local"}
     assert place.drive(PROGRAM, kind, fate, env=env) == "[3000]\n"
