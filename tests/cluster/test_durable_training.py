@@ -7,6 +7,7 @@ import pytest
 
 from tests.cluster.nodes import line_of
 from tests.cluster.test_durable_programs import kill_all
+from tests.differential.corpus_runner import without_preload_advice
 from tests.house.sources import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # It imports torch over twenty times.
@@ -34,7 +35,7 @@ def test_ten_kills_of_all_processes_change_no_bit_of_the_weights(place):
     last = program.replace("while step < 4000:", "for _ in range(5):")
     child = place.launch(last, embedded=True)
     out, err = child.communicate(timeout=150)
-    assert (child.returncode, err) == (0, "")
+    assert (child.returncode, without_preload_advice(err)) == (0, "")
     assert int(out.split()[0]) > answered
 
     namespace = {}
