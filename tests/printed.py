@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import re
 from collections.abc import Callable, Iterator
 
 
@@ -16,3 +17,8 @@ def printed() -> Iterator[Callable[[], str]]:
     kept = io.StringIO()
     with contextlib.redirect_stdout(kept), contextlib.redirect_stderr(kept):
         yield kept.getvalue
+
+
+def without_preload_advice(output):
+    """Remove the one message that a healthy program gets if the machine is slow."""
+    return re.sub(r".*have each spent more than a second importing.*\n?", "", output)

@@ -42,7 +42,7 @@ class Loop:
         boot_clock: Callable[[], float] | None = None,
     ) -> None:
         self.boot_clock = boot_clock or (lambda: self.now)
-        self.now = now
+        self.now: float = now
         """The time at which this iteration began. All parts of the node use it as their clock."""
         self.stopping: str | None = None
         """The reason why the node stops after this iteration, or None."""

@@ -7,8 +7,8 @@ import pytest
 
 from tests.cluster.nodes import line_of
 from tests.cluster.test_durable_programs import kill_all
-from tests.differential.corpus_runner import without_preload_advice
 from tests.house.sources import ROOT
+from tests.printed import without_preload_advice
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # It imports torch over twenty times.
 KILLS = 10

@@ -1,12 +1,13 @@
 """Starts the programs of corpus/, and compares a driver's outcomes with the oracle's."""
 
 import multiprocessing
-import re
 import shutil
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+
+from tests.printed import without_preload_advice
 
 CORPUS = Path(__file__).with_name("corpus")
 _EXIT_S = 60
@@ -15,11 +16,6 @@ if __name__ == "__main__":
     from harness.server import serve
     serve(globals())
 """
-
-
-def without_preload_advice(output):
-    """Remove the one message that a healthy program gets if the machine is slow."""
-    return re.sub(r".*have each spent more than a second importing.*\n?", "", output)
 
 
 class Program:

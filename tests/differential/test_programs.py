@@ -9,7 +9,7 @@ from textwrap import dedent
 
 import pytest
 
-from tests.differential.corpus_runner import without_preload_advice
+from tests.printed import without_preload_advice
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 
