@@ -19,13 +19,13 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NoReturn
 from weakref import WeakValueDictionary
 
 from zray.client.core_worker import CoreWorker
+from zray.host.boot_clock import boot_time
 from zray.journal.cells import MARK_MASK, MARK_UNIT, NUMBER_MASK
 from zray.journal.checkpoints import Reply
 from zray.journal.output_hold import OutputHold
@@ -104,7 +104,7 @@ class OutputCommit:
         acknowledgement for an earlier incarnation may still arrive."""
         self._unrequested: dict[ObjectId, None] = {}
         """The objects that no request has listed yet."""
-        uptime_ns = int(time.clock_gettime(time.CLOCK_BOOTTIME) * 1e9)
+        uptime_ns = int(boot_time() * 1e9)
         self._request_id = self._acknowledged = uptime_ns
         """The last request that listed objects, and the last whose objects are replicated. The ids
         start at the host's uptime in nanoseconds. They therefore exceed those of any earlier

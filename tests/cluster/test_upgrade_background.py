@@ -257,6 +257,21 @@ class Cancelling(Shipping):
         await asyncio.wait(self.tasks)
 
 
+def check_items_in_upgrades(actor, whole, cls):
+    """`whole` is the actor itself, or the KeyedActors of a key."""
+    with printed() as output:
+        zray.get([actor.accept.remote(0.2) for _ in range(3)])
+        zray.upgrade(whole, cls)
+        assert run(actor, lambda self: self.done) == [0.2] * 3
+        run(actor, lambda _self: print("upgrade is over", file=sys.stderr))
+        wait_until(lambda: "upgrade is over" in output())
+        assert "lost" not in output()
+        zray.get(actor.accept.remote(999))
+        zray.upgrade(whole, cls, drain_timeout=0.2)
+        wait_until(lambda: "lost" in output())
+    zray.kill(whole)
+
+
 KINDS = ["counted", "uncounted", "polling", "supervised", "spawning", "thread", "call", "pool"]
 KINDS += ["flushing", "iterating"]
 
@@ -270,17 +285,7 @@ KINDS += ["flushing", "iterating"]
 )
 def test_items_in_progress_finish_in_silence_or_end_with_a_warning(cls, kind, isolation):
     actor = zray.remote(cls).options(isolation=isolation).remote(kind)
-    with printed() as output:
-        zray.get([actor.accept.remote(0.2) for _ in range(3)])
-        zray.upgrade(actor, cls)
-        assert run(actor, lambda self: self.done) == [0.2] * 3
-        run(actor, lambda _self: print("upgrade is over", file=sys.stderr))
-        wait_until(lambda: "upgrade is over" in output())
-        assert "lost" not in output()
-        zray.get(actor.accept.remote(999))
-        zray.upgrade(actor, cls, drain_timeout=0.2)
-        wait_until(lambda: "lost" in output())
-    zray.kill(actor)
+    check_items_in_upgrades(actor, actor, cls)
 
 
 class Journaled(Shipping):
@@ -307,17 +312,7 @@ def test_the_same_holds_with_a_journal_and_for_keys(is_keyed, kind):
         actor = (whole := zray.KeyedActors(Journaled, name=kind, shards=1))[kind]
     else:
         actor = whole = zray.remote(Journaled).options(recovery="state").remote(kind)
-    with printed() as output:
-        zray.get([actor.accept.remote(0.2) for _ in range(3)])
-        zray.upgrade(whole, Journaled)
-        assert run(actor, lambda self: self.done) == [0.2] * 3
-        run(actor, lambda _self: print("upgrade is over", file=sys.stderr))
-        wait_until(lambda: "upgrade is over" in output())
-        assert "lost" not in output()
-        zray.get(actor.accept.remote(999))
-        zray.upgrade(whole, Journaled, drain_timeout=0.2)
-        wait_until(lambda: "lost" in output())
-    zray.kill(whole)
+    check_items_in_upgrades(actor, whole, Journaled)
 
 
 def test_an_eviction_waits_for_a_consumer_and_saves_its_work(tmp_path):

@@ -15,6 +15,7 @@ from types import FunctionType
 from typing import Any
 
 from zray.host import source_finder
+from zray.host.boot_clock import boot_time
 from zray.host.paths import modified_at
 from zray.host.source_finder import is_installed
 from zray.serialization.module_sources import Source, is_library
@@ -96,7 +97,7 @@ def process_started_at() -> float:
             ticks = int(file.read().rpartition(b")")[2].split()[19])
     except OSError:
         return 0.0
-    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - (ticks + 1) / os.sysconf("SC_CLK_TCK")
+    age_s = boot_time() - (ticks + 1) / os.sysconf("SC_CLK_TCK")
     return time.time() - age_s
 
 

@@ -181,9 +181,8 @@ class ModuleSources(SourceFinder):
 
         def get_code(loader: SourceFileLoader, module: str) -> CodeType | None:
             path = os.fspath(loader.path)
-            if module.partition(".")[0] == "zray" or not self._is_own(module, path):
-                return _get_code(loader, module)
-            if not has_file(loader):
+            is_own = module.partition(".")[0] != "zray" and self._is_own(module, path)
+            if not (is_own and has_file(loader)):
                 return _get_code(loader, module)
             source = self._load_file(module, path)
             if self.on_load is not None:

@@ -202,8 +202,9 @@ class WorkerGlobals:
             if id(scope.variables) not in scopes:
                 scopes[id(scope.variables)] = scope
                 scope.update(copy.values)
+        changed = {name: each.value for name, each in self._changes.items()}
         for scope in scopes.values():
-            scope.update({name: each.value for name, each in self._changes.items()})
+            scope.update(changed)
         before = [{**each.variables} for each in scopes.values()]
         try:
             yield copy.function
