@@ -4,14 +4,10 @@ It has a new peer message, a new GCS command, a new journal record and new field
 leave a mark when they are used.
 """
 
-import compileall
-import shutil
-import sys
-import sysconfig
-import venv
 from pathlib import Path
 
 import zray
+from tests import environments
 from zray.protocol.limits import PROTOCOL_VERSION
 
 SOURCE = Path(zray.__file__).parent
@@ -98,19 +94,11 @@ _REPLACED = [
 
 def install(folder: Path) -> Path:
     """Create an environment with the next release, and return its directory of programs."""
-    venv.create(folder, symlinks=True)
-    (site,) = folder.glob("lib/*/site-packages")
-    (site / "libraries.pth").write_text(sysconfig.get_path("purelib") + "\n")
-    package = shutil.copytree(SOURCE, site / "zray", ignore=shutil.ignore_patterns("*pytest*.pyc"))
+    package = environments.create(folder, SOURCE)
     for name, text in _APPENDED.items():
         (package / name).write_text((package / name).read_text() + text)
     for name, old, new in _REPLACED:
         text = (package / name).read_text()
         assert text.count(old) == 1, f"{name} has changed, so adapt this edit: {old!r}"
         (package / name).write_text(text.replace(old, new))
-    assert compileall.compile_dir(package, quiet=1)
-    command = folder / "bin" / "zray-node"
-    python = folder / "bin" / Path(sys.executable).name
-    command.write_text(f"#!{python}\nfrom zray.cli import main\nmain()\n")
-    command.chmod(0o700)
-    return folder / "bin"
+    return environments.finish(folder, package)
