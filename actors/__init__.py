@@ -17,12 +17,16 @@ Files:
     result_checksums.py   shows whether two attempts of a task have produced the same value
     multiple_returns.py   splits a result into its `num_returns` values
     generators.py         runs generators and sends their items
+    stream_items.py       keeps the items of a generator for a repeat of its call
     result_batcher.py     coalesces results, progress reports and generator items
+    reply_cache.py        keeps the replies that a broken peer link may lose
+    early_ready.py        answers __ray_ready__ while a resuming actor finishes old calls
     load_failures.py      explains why this node cannot load a task or an actor
 
 Packages:
     embedded/     serves actors inside the event loop of a program that embeds zray
     keyed/        the shards of zray.KeyedActors
+    lifecycle/    creates, upgrades and ends actors of every kind
     methods/      executes actor methods: serially, in threads or on an asyncio loop
     process/      the zygote, and the start, fencing and cleanup of worker processes
     recovery/     journals, commits and recovers actors; deduplicates repeated calls

@@ -13,7 +13,7 @@ from zray.protocol.rows import MethodCall
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
 
-    from .recovery.stream_items import StreamItems
+    from .stream_items import StreamItems
 
 
 class Stamp(NamedTuple):

@@ -26,8 +26,8 @@ from zray.store.started_calls import StartedCallsWriter
 
 from . import current_task, load_failures
 from .actor_call import Delivery
+from .early_ready import EarlyReady
 from .generators import GeneratorRunner
-from .methods.early_ready import EarlyReady
 from .result_batcher import ResultBatcher
 from .telemetry.events import CoalescedSpan, EventReporter
 from .values import ValueIO

@@ -29,7 +29,7 @@ from zray.protocol.rows import Report
 from zray.session.outbox import RPC_STREAM, QueuedMessage
 
 from .kept_calls import ANSWERED, KeptCallers
-from .methods.reply_cache import ReplyCache
+from .reply_cache import ReplyCache
 from .work_queue import TaskRange
 
 _Reply = tuple[bytes, int, bytes, bool]

@@ -38,10 +38,10 @@ from zray.store.started_calls import StartedCallsWriter
 
 from . import current_task
 from .actor_call import ActorCall, attach_arguments, deliveries_of
+from .lifecycle.actor_executor import ActorExecutor
+from .lifecycle.upgrade import with_new_executor
 from .methods import exit_requests
-from .methods.actor_executor import ActorExecutor
 from .methods.instance import Instance
-from .methods.upgrade import with_new_executor
 from .process import forked_children
 from .process.reaper import end_own_subprocesses
 from .process.worker_process import DRAIN_S, WorkerProcess
@@ -311,8 +311,8 @@ class WorkerLoop(Worker):
                 self.actors.span = None
                 self.queue.items.appendleft(start)  # _serve_shared() will take it.
                 return
-            if self.dispatcher.switcher is None and start.spec.is_journaled:
-                self.dispatcher.switcher = ContextSwitcher(self.context, self.idempotent_calls)
+            if self.actors.switcher is None and start.spec.is_journaled:
+                self.actors.switcher = ContextSwitcher(self.context, self.idempotent_calls)
         elif start.spec.is_async and not (start.spec.concurrency_groups or self.actors.loop):
             # The actor's event loop becomes the worker's main loop, and runs __init__ too.
             self.actors.make_loop()
@@ -348,7 +348,7 @@ class WorkerLoop(Worker):
                     context.values.evict_pins(idle=True)
                 if context.outbound.unsent or runtime.session.outbox:
                     context.outbound.flush()
-                switcher = self.dispatcher.switcher
+                switcher = self.actors.switcher
                 if switcher is not None and switcher.has_unreported:
                     if not runtime.receiver.wait_for_work(is_awaited, _ITEMS_IDLE_S):
                         switcher.report_finished()
@@ -452,7 +452,7 @@ class WorkerLoop(Worker):
     def _report_blocked_shared(self, blocked: bool) -> None:
         if not _serves_shared.here:
             return  # An event loop or a pool thread blocks no other actor.
-        switcher = self.dispatcher.switcher
+        switcher = self.actors.switcher
         if switcher is not None and blocked:
             switcher.on_blocked()
         with self._blocked_lock:

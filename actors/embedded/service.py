@@ -32,7 +32,7 @@ from zray.store.started_calls import StartedCallsWriter
 from .. import current_task
 from ..actor_call import ActorCall, Delivery, attach_arguments, deliveries_of
 from ..execution_context import ExecutionContext
-from ..methods.actor_executor import ActorExecutor
+from ..lifecycle.actor_executor import ActorExecutor
 from ..methods.call_executor import use_retry
 from ..methods.instance import Instance
 from ..telemetry.events import CoalescedSpan
@@ -213,7 +213,7 @@ class Service(ExecutionContext, Worker):
             return None
         # An event loop has no time slices, so work() checks its deadline after each such call.
         instance = self.actors.instances.get(calls[0].actor)
-        if len(calls) > 1 and instance is not None and instance.executor is not None:
+        if len(calls) > 1 and instance is not None and instance.runner is not None:
             self.queue.items.extendleft([call] for call in reversed(calls))
             return None
         waiter, ready = self._argument_waiter, list[ActorCall]()
@@ -345,7 +345,7 @@ class Service(ExecutionContext, Worker):
         with instance.lock:
             last_accepted = instance.mailbox.highest_admitted()
         reason = "the program that served it has closed its session"
-        executor = instance.executor
+        executor = instance.runner
         self.actors.terminate(instance, reason, where="close()", _last_accepted=last_accepted)
         if executor is not None:
             executor.abandon(instance)

@@ -2,6 +2,9 @@
 
 Files (P = pure state machine, S = does I/O):
     shard_executor.py  S  routes calls to the mailboxes of keys, and starts their turns
+    run_queue.py       S  the active keys, their turns, and the keys that may run next
+    running_turn.py    S  reports a turn through the executor interface
+    blame.py           S  records which call the next crash counts against
     turn.py            S  the records of an active key and of its running call
     turn_runner.py     S  runs one call of a key, and commits or undoes its effects
     turn_hooks.py      S  intercepts the calls, timers and clocks of the running turn

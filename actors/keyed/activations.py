@@ -6,7 +6,8 @@ An instance is pickled after each of its turns, so evicting an idle one loses no
 from __future__ import annotations
 
 import inspect
-from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
@@ -17,14 +18,17 @@ from zray.serialization.routing_keys import unpack_key
 from zray.serialization.start_hook import run_start_hook
 
 from ..methods.consumers import Work
-from ..methods.mailbox import Mailbox
+from ..methods.dispatcher import Dispatcher
 from ..methods.unfinished_work import unfinished_tasks
-from .database import GENERATORS, slot_of, state_in, state_row
-from .timers import KeyTimer
+from .database import GENERATORS, state_in, state_row
+from .fibers import Fibers
+from .key_random import KeyRandom
+from .run_queue import RunQueue
+from .shard_store import ShardStore
+from .timers import KeyTimer, KeyTimers
 from .turn import ActiveKey, Turn
 
 if TYPE_CHECKING:
-    from .shard_executor import ShardExecutor
     from .stored_refs import Ref
 
 _ACTIVE_MAX = knobs.rebuilds(2048, tiny=2)
@@ -34,16 +38,26 @@ _ACTIVE_BYTES_MAX = knobs.rebuilds(32 << 20, tiny=256)
 """The same limit for the size of their stored states."""
 _EVICTION_STEPS = knobs.tunes(4)
 """The keys that one activation tries to evict."""
-_SERIAL = {"": 1}
 
 
 class Activations:
     """The active keys of one incarnation, least recently used first."""
 
-    def __init__(self, executor: ShardExecutor) -> None:
-        self._executor, self._store, self._context = executor, executor.store, executor.context
-        self._session = executor.context.runtime.session
-        self.keys: OrderedDict[bytes, ActiveKey] = OrderedDict()
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        store: ShardStore,
+        queue: RunQueue,
+        fibers: Fibers,
+        timers: KeyTimers,
+        random: KeyRandom,
+        new_key: Callable[[bytes], ActiveKey],
+    ) -> None:
+        self._dispatcher, self._store, self._queue = dispatcher, store, queue
+        self._fibers, self._timers, self._random = fibers, timers, random
+        self._new_key = new_key
+        self._context, self._session = dispatcher.context, dispatcher.context.runtime.session
+        self._hub, self.keys = fibers.hub, queue.keys
         self._nbytes = 0
 
     def find(self, packed: bytes) -> ActiveKey:
@@ -52,13 +66,8 @@ class Activations:
         if key is not None:
             self.keys.move_to_end(packed)
             return key
-        executor = self._executor
         self.evict()
-        mailbox = Mailbox(executor.dispatcher.callers, _SERIAL, is_serial=True)
-        mailbox.policy_of = executor.methods.mailbox.policy_of
-        mailbox.is_repeat = executor.instance.mailbox.is_repeat
-        info = executor.methods.info.for_key(packed)
-        key = self.keys[packed] = ActiveKey(packed, slot_of(packed), mailbox, info)
+        key = self.keys[packed] = self._new_key(packed)
         return key
 
     def evict(self) -> None:
@@ -73,7 +82,7 @@ class Activations:
             if key.is_busy or self._has_background_work(key):
                 self.keys.move_to_end(key.packed)
             elif self.needs_last_turn(key):
-                self._executor.unload_in_turn(key)
+                self._queue.unload_in_turn(key)
             else:
                 self.unload(key)
                 del self.keys[key.packed]
@@ -100,13 +109,6 @@ class Activations:
         had_tasks = key.activation is not None and key.activation.tasks is not None
         return key.transient is not None and (had_tasks or hasattr(key.value, "__ray_shutdown__"))
 
-    def label(self, key: bytes) -> str:
-        try:
-            shown = unpack_key(key)
-        except (ValueError, TypeError):  # A gateway may send any bytes, and only that call fails.
-            shown = key
-        return f"{self._store.instance_class.__name__}({shown!r})"
-
     def exists(self, key: ActiveKey) -> bool:
         return key.state is not None or self._store.read(key.slot) is not None
 
@@ -121,14 +123,14 @@ class Activations:
         if (row := store.read(key.slot)) is None:
             key.value = self._construct(store.instance_class, unpack_key(key.packed))
         else:
-            timers, turn.may_park = self._executor.timers, False
+            timers, turn.may_park = self._timers, False
             self._set_state(key, state := state_in(key.packed, row))
             with store.refs.loading(key.slot, lambda each: timers.reference(key, each).ref) as refs:
                 key.value, key.stored = store.codec.decode(state), {**refs}
             turn.may_park = True
         turn.is_journaled, first = False, self._session.tasks.next_number
         try:
-            key.transient = run_start_hook(key.value, self._executor.fibers.drive)
+            key.transient = run_start_hook(key.value, self._fibers.drive)
         finally:
             turn.is_journaled, live = True, self._session.timers
             numbers = range(first, self._session.tasks.next_number)
@@ -136,16 +138,23 @@ class Activations:
                 n for n in numbers if (each := live.get(n)) and each.owner is key.info
             ]
         if row is not None:  # After the hook, whose seed would start the sequence again.
-            self._executor.random.load(turn)
-        self._executor.runner.on_loaded(turn)
+            self._random.load(turn)
+        self.on_loaded(turn)
         return key.value
+
+    def on_loaded(self, turn: Turn) -> None:
+        """Prepare a turn whose key is in memory, just before its method runs."""
+        if turn.attempts is not None:
+            self._random.repeat(turn, is_loaded=True)
+        if turn.call.items is not None:
+            turn.call.items.note_state(partial(self.encode, turn.key))
 
     @calls_user_code
     def _construct(self, cls: Any, key: Any) -> Any:
-        if self._executor.hub.loop is None or not inspect.iscoroutinefunction(cls.__init__):
+        if self._hub.loop is None or not inspect.iscoroutinefunction(cls.__init__):
             return cls(key)
         value = cls.__new__(cls)
-        self._executor.fibers.drive(value.__init__(key))
+        self._fibers.drive(value.__init__(key))
         return value
 
     def encode(self, key: ActiveKey) -> EncodedState:
@@ -153,8 +162,8 @@ class Activations:
             return self._store.codec.encode(key.value, key.transient)
         except errors.SerializationError as error:
             raise errors.SerializationError(
-                f"{self.label(key.packed)} keeps its earlier state, because the new one can't be"
-                f" pickled: {error}"
+                f"{self._store.label(key.packed)} keeps its earlier state, because the new one"
+                f" can't be pickled: {error}"
             ) from error
 
     def save(self, key: ActiveKey, encoded: EncodedState) -> None:
@@ -196,7 +205,7 @@ class Activations:
             self._store.refs.store(key.slot, {})
             if self._store.read(GENERATORS + key.slot) is not None:
                 self._store.put(GENERATORS + key.slot, None)
-            self._executor.timers.delete_all(key)
+            self._timers.delete_all(key)
 
     @calls_user_code
     def shut_down(self, key: ActiveKey, wait: Any) -> None:
@@ -207,18 +216,18 @@ class Activations:
             if hook is not None and inspect.isawaitable(result := hook()):
                 wait(result)
         except BaseException as error:
-            self._context.report_failure(f"{self.label(key.packed)}.__ray_shutdown__", error)
+            self._context.report_failure(f"{self._store.label(key.packed)}.__ray_shutdown__", error)
 
     def unload(self, key: ActiveKey) -> None:
         for number in key.hook_timers:
             if (timer := self._session.timers.get(number)) is not None:
                 self._context.runtime.call_timers.cancel(timer)
                 if timer.tick:  # A tick in the mailbox would activate the key again.
-                    self._executor.dispatcher.cancel(self._session.process, timer.tick, False)
+                    self._dispatcher.cancel(self._session.process, timer.tick, False)
         if key.activation is not None:
             key.activation.cancel_tasks(self._store.instance_class, key.value)
             key.activation = None
         self._set_state(key, None)
         key.value, key.transient, key.stored, key.hook_timers = None, None, {}, []
         if key.timers:
-            self._executor.timers.unload(key)
+            self._timers.unload(key)

@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from math import inf
+from threading import get_ident
 from types import FrameType
 from typing import Any, NoReturn, Protocol
 
@@ -86,8 +87,10 @@ def _serve(job: Callable[[], object]) -> NoReturn:
 class Fibers:
     """The fibers of one shard."""
 
-    def __init__(self, hub: Hub, runtime: CoreWorker, scheduler: Scheduler) -> None:
-        self.hub, self._runtime, self.scheduler = hub, runtime, scheduler
+    def __init__(self, hub: Hub, runtime: CoreWorker) -> None:
+        self.hub, self._runtime, self._thread = hub, runtime, hub.thread
+        self.scheduler: Scheduler
+        """Set before the first turn starts."""
         self._main = getcurrent()
         self._idle: list[greenlet] = []
         self.parked: dict[greenlet, Parked] = {}
@@ -105,6 +108,12 @@ class Fibers:
         self.running: greenlet | None = None
         if hub.loop is not None:
             hub.loop.set_task_factory(self._create_task)
+
+    def journaled_turn(self) -> Turn | None:
+        """Return the turn whose effects the calling code is a part of (any thread)."""
+        turn = self.turn
+        is_own = turn is not None and turn.is_journaled and get_ident() == self._thread
+        return turn if is_own else None
 
     # -- In the hub ------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ class Hub:
     """The callbacks of one shard. `loop` is None unless its class has async methods."""
 
     def __init__(self, context: ExecutionContext, loop: asyncio.AbstractEventLoop | None) -> None:
-        self._context, self.loop = context, loop
+        self._context, self.loop, self.thread = context, loop, context.main_thread
         self.variables = contextvars.copy_context()
         """The context variables with which each callback and each turn starts."""
         self.variables.run(current_task.local.set, None)

@@ -10,7 +10,7 @@ import functools
 import inspect
 from collections.abc import AsyncGenerator, Callable, Generator
 from types import MethodType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -31,43 +31,55 @@ from zray.protocol.rows import ActorStart
 from ..actor_call import ActorCall
 from ..methods.batches import BATCHED, members_of, split_results
 from ..methods.instance import TERMINATE, Instance, Method
+from ..methods.mailbox import Callers
 from ..recovery.attempts import call_id_of
-from .timers import END, FIRE
-from .turn import RESTARTS, Turn
+from .activations import Activations
+from .fibers import Fibers
+from .shard_store import ShardStore
+from .timers import END, FIRE, KeyTimers
+from .turn import RESTARTS, UNLOAD, Turn
+from .turn_hooks import TurnHooks
 
-if TYPE_CHECKING:
-    from .shard_executor import ShardExecutor
-
-UNLOAD = "__zray_unload__"
 _DECISIONS = "wanted messages"
 
 
 class KeyMethods(Instance):
     """The running key, as an Instance."""
 
-    __slots__ = ("_cls", "_executor")
+    __slots__ = ("_activations", "_cls", "_fibers", "_hooks", "_instance", "_store", "_timers")
 
-    def __init__(self, executor: ShardExecutor) -> None:
-        shard, self._cls = executor.instance, executor.store.instance_class
+    def __init__(
+        self,
+        instance: Instance,
+        callers: Callers,
+        store: ShardStore,
+        fibers: Fibers,
+        timers: KeyTimers,
+        hooks: TurnHooks,
+        activations: Activations,
+    ) -> None:
+        self._instance, self._store, self._fibers = instance, store, fibers
+        self._timers, self._hooks, self._activations = timers, hooks, activations
+        shard, self._cls = instance, store.instance_class
         spec = replace(shard.spec, class_name=self._cls.__name__)
         start = ActorStart(shard.actor, shard.incarnation, b"", spec, b"", (b"", ""))
-        super().__init__(start, executor.dispatcher.callers)
-        self._executor, self.info = executor, shard.info.for_key(b"")
+        super().__init__(start, callers, shard.executor)
+        self.info = shard.info.for_key(b"")
         self.info.class_name = self.info.printed_name = self._cls.__name__
         self.set_policies(self._cls)
 
     @property
     def _turn(self) -> Turn:
-        turn = self._executor.fibers.turn
+        turn = self._fibers.turn
         assert turn is not None
         return turn
 
     @property
     def description(self) -> str:
-        return self._executor.activations.label(self._turn.key.packed)
+        return self._store.label(self._turn.key.packed)
 
     def is_crash(self, error: BaseException) -> bool:
-        return self._executor.instance.is_crash(error)
+        return self._instance.is_crash(error)
 
     def on_call_failed(self, call: ActorCall, label: str, error: BaseException) -> bool:
         """Let an exception that the RestartPolicy lists crash the key, and not its shard."""
@@ -113,11 +125,11 @@ class KeyMethods(Instance):
 
     def _decide(self, calls: list[ActorCall]) -> list[bool]:
         """Return whether each message still has its subscription, or each other call its key."""
-        executor, turn = self._executor, self._turn
-        key, subscriptions = turn.key, executor.store.subscriptions
+        turn = self._turn
+        key, subscriptions = turn.key, self._store.subscriptions
         sources = [options_of(each.method).get(SUBSCRIPTION) for each in calls]
         decisions = [
-            executor.activations.exists(key) or subscriptions.has_any(key.packed)
+            self._activations.exists(key) or subscriptions.has_any(key.packed)
             if source is None
             else subscriptions.covers(key.packed, turn.target.name, *source)
             for source in sources
@@ -125,22 +137,22 @@ class KeyMethods(Instance):
         if not any(sources):
             return decisions
         # A method that has begun must finish, even if it has unsubscribed its key meanwhile.
-        attempts, ids = executor.hooks.running_attempts(turn), [*map(call_id_of, calls)]
+        attempts, ids = self._hooks.running_attempts(turn), [*map(call_id_of, calls)]
         first = attempts.first_of(_DECISIONS)
         if first is None:
             attempts.read(_DECISIONS, lambda: [*zip(ids, decisions, strict=True)])
-        elif turn.is_open or executor.activations.exists(key):  # An open turn precedes a delete.
+        elif turn.is_open or self._activations.exists(key):  # An open turn precedes a delete.
             return [*map(dict(first).get, ids, decisions)]
         return decisions
 
     def _function(self, name: str) -> Callable[..., Any]:
-        timers = self._executor.timers
+        timers, activate = self._timers, self._activations.activate
         system: dict[str, Callable[..., Any]] = {
             "__ray_ready__": lambda: self._invoke(lambda _value: True, (), {}),
             "__ray_call__": lambda function, /, *args, **named: self._invoke(function, args, named),
             CALL_BY_NAME: lambda _key, method, /, *args, **named: self._invoke(method, args, named),
-            FIRE: lambda *args: timers.fire(self._turn, *args),
-            END: lambda *args: timers.end(self._turn, *args),
+            FIRE: lambda *args: timers.fire(self._turn, activate, *args),
+            END: lambda *args: timers.end(self._turn, activate, *args),
             DELETE_KEY: self._delete,
             KILL_KEY: self._kill,
             UNLOAD: lambda: self._kill(False),
@@ -168,25 +180,24 @@ class KeyMethods(Instance):
 
     @calls_user_code
     def _invoke(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        executor = self._executor
-        turn: Any = executor.fibers.turn
+        turn: Any = self._fibers.turn
         key = turn.key
-        value = executor.activations.activate(turn) if key.transient is None else key.value
+        value = self._activations.activate(turn) if key.transient is None else key.value
         if type(method) is not str:
             function = functools.partial(method, value)
         elif not callable(function := getattr(value, method)):  # An attribute shadows the method.
             function = inspect.getattr_static(type(value), method).__get__(value)
         result = function(*args, **kwargs)
-        if executor.hub.loop is not None:
+        if self._fibers.hub.loop is not None:
             if inspect.iscoroutine(result):
-                result = executor.fibers.drive(result)
+                result = self._fibers.drive(result)
             if inspect.isasyncgen(result):
                 return self._iterate(result)
         return result
 
     @calls_user_code
     def _iterate(self, items: AsyncGenerator[Any, Any]) -> Generator[Any]:
-        drive = self._executor.fibers.drive
+        drive = self._fibers.drive
         try:
             while True:
                 yield drive(anext(items))
@@ -196,11 +207,11 @@ class KeyMethods(Instance):
             drive(items.aclose())
 
     def _delete(self, *_key: bytes) -> bool:
-        executor, key = self._executor, self._turn.key
-        with executor.store.refs.loading(key.slot) as refs:
-            executor.parts.timers.end_for_key(key.packed, {ref.key for ref in refs.values()})
+        key = self._turn.key
+        with self._store.refs.loading(key.slot) as refs:
+            self._timers.table.end_for_key(key.packed, {ref.key for ref in refs.values()})
         self._turn.deletes, self._turn.end = True, (KILLED, "it was deleted")
-        return self._executor.activations.exists(self._turn.key)
+        return self._activations.exists(self._turn.key)
 
     def _kill(self, no_restart: bool) -> None:
         self._turn.end = (KILLED, "zray.kill() ended it") if no_restart else RESTARTS

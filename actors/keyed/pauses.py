@@ -7,41 +7,56 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 from zray.protocol.limits import UPGRADE_DRAIN_S
 
 from ..actor_call import ActorCall
+from ..execution_context import ExecutionContext
 from ..methods.batches import members_of
 from ..methods.consumers import Work
+from ..methods.instance import Instance
 from ..methods.mailbox import CallId
 from ..methods.unfinished_work import OPEN_ENDED_S, POLL_S, warn_of_cancelled
 from ..recovery.recorded_clocks import monotonic as _now
+from .activations import Activations
 from .drain import Drain, Step
-from .key_methods import UNLOAD
+from .hub import Hub
+from .open_calls import OpenCalls
+from .run_queue import RunQueue
+from .shard_store import ShardStore
 from .suspects import Suspects
-from .turn import ActiveKey
-
-if TYPE_CHECKING:
-    from .shard_executor import ShardExecutor
+from .turn import UNLOAD, ActiveKey
 
 
 class Pauses:
     """The paused keys of one incarnation of a shard."""
 
-    def __init__(self, executor: ShardExecutor) -> None:
-        self._executor, self._open_calls = executor, executor.open_calls
+    def __init__(
+        self,
+        context: ExecutionContext,
+        instance: Instance,
+        store: ShardStore,
+        hub: Hub,
+        queue: RunQueue,
+        open_calls: OpenCalls,
+        activations: Activations,
+        suspects: Suspects,
+        change_code: Callable[[ActorCall | None], None],
+    ) -> None:
+        self._context, self._instance, self._store = context, instance, store
+        self._hub, self._queue, self._open_calls = hub, queue, open_calls
+        self._activations, self._change_code = activations, change_code
         self._paused: dict[ActiveKey, None] = {}
         self._upgrades: list[ActorCall] = []
         self.drain: Drain | None = None
         """Set while the code is to change, for an upgrade or after an edit."""
         self._begin_drain()
         now = time.time()
-        self.suspects = Suspects(executor.parts.attempts.earlier, self._open_calls.expected, now)
+        self.suspects = suspects
         if self.suspects.is_watching:
             self._open_calls.on_finished = self._on_suspect_finished
-            executor.hub.at(_now() + self.suspects.release_at - now, self._release_suspects)
+            self._hub.at(_now() + self.suspects.release_at - now, self._release_suspects)
 
     def pause_if_necessary(self, key: ActiveKey) -> bool:
         """Return whether a key's next call must wait. The key becomes ready again afterwards."""
@@ -54,9 +69,9 @@ class Pauses:
 
     def _resume(self) -> None:
         for key in self._paused:
-            self._executor.make_ready(key)
+            self._queue.make_ready(key)
         self._paused.clear()
-        self._executor.run_soon()
+        self._queue.run_soon()
 
     # -- Suspects --------------------------------------------------------------------------------
 
@@ -81,7 +96,7 @@ class Pauses:
         # makes a call. But after an edit, the tasks are those of the new program.
         targets = (each.target for each in key.mailbox.inbox)
         is_needed = any(t.is_awaited or (self._upgrades and t.idempotency_key) for t in targets)
-        return not (is_needed and (self._executor.turns or self._open_calls.open_keys))
+        return not (is_needed and (self._queue.turns or self._open_calls.open_keys))
 
     def add_upgrade(self, call: ActorCall) -> None:
         self._upgrades.append(call)
@@ -90,50 +105,45 @@ class Pauses:
 
     def _begin_drain(self) -> None:
         """Prepare for the next change of code, if there is one."""
-        executor, self.drain = self._executor, None
+        self.drain = None
         if self._upgrades:
-            (spec,), _kwargs = executor.context.values.load_arguments(self._upgrades[0].arguments)
+            (spec,), _kwargs = self._context.values.load_arguments(self._upgrades[0].arguments)
             self.drain = Drain(_now(), spec.drain_timeout_s, may_give_up=True)
-        elif executor.instance.code_changes.next is not None:
+        elif self._instance.code_changes.next is not None:
             self.drain = Drain(_now(), UPGRADE_DRAIN_S, may_give_up=False)
 
     def advance(self, drain: Drain) -> None:
         """Take the next step of a change of code. The shard has just committed."""
-        executor, was_paused = self._executor, drain.is_paused
-        is_busy = bool(executor.turns) or (was_paused and self._awaits_tasks(drain))
+        was_paused = drain.is_paused
+        is_busy = bool(self._queue.turns) or (was_paused and self._awaits_tasks(drain))
         step = drain.step(_now(), self._open_calls.open_keys.keys(), has_turns=is_busy)
         if step in (Step.PAUSE, Step.GO_ON):
-            executor.hub.at(drain.due_at, executor.run_soon)
+            self._hub.at(drain.due_at, self._queue.run_soon)
             if was_paused and step is Step.GO_ON:
                 text = f"goes on with its old code for now: {self.describe_open_calls()}"
-                print(f"zray: {executor.instance.description} {text}", file=sys.stderr)
+                print(f"zray: {self._instance.description} {text}", file=sys.stderr)
                 self._resume()
             return
-        idle = [key for key in executor.activations.keys.values() if key.turn is None]
-        started = [key for key in idle if executor.activations.needs_last_turn(key)]
-        if step is Step.CHANGE and started and not executor.waits.interleaving.is_exclusive:
-            warn_of_cancelled(executor.instance.description, self._tasks(with_open_ended=True))
+        idle = [key for key in self._queue.keys.values() if key.turn is None]
+        started = [key for key in idle if self._activations.needs_last_turn(key)]
+        if step is Step.CHANGE and started and not self._queue.interleaving.is_exclusive:
+            warn_of_cancelled(self._instance.description, self._tasks(with_open_ended=True))
             for key in started:
-                executor.unload_in_turn(key)
+                self._queue.unload_in_turn(key)
             return
-        if self._upgrades:
-            executor.run_unkeyed(self._upgrades.pop(0))
-        else:
-            with executor.dispatcher.calls.entered(executor.instance.running):
-                executor.recovery.end_for_reload()
-            executor.stop_if_ended()
+        self._change_code(self._upgrades.pop(0) if self._upgrades else None)
         self._begin_drain()
         self._resume()
 
     def _tasks(self, *, with_open_ended: bool) -> Iterator[Work]:
         """Yield the unfinished tasks of the idle keys."""
-        activations = self._executor.activations
+        activations = self._activations
         for key in [each for each in activations.keys.values() if each.turn is None]:
             yield from activations.unfinished_tasks(key, with_open_ended=with_open_ended)
 
     def _awaits_tasks(self, drain: Drain) -> bool:
         if is_busy := any(self._tasks(with_open_ended=_now() < drain.began_at + OPEN_ENDED_S)):
-            self._executor.hub.at(_now() + POLL_S, self._executor.run_soon)
+            self._hub.at(_now() + POLL_S, self._queue.run_soon)
         return is_busy
 
     def describe_open_calls(self) -> str:
@@ -142,6 +152,6 @@ class Pauses:
             return ""
         others = f" and of {len(keys) - 1} more keys" if len(keys) > 1 else ""
         return (
-            f"the old code must finish the call of {self._executor.activations.label(keys[0])}"
+            f"the old code must finish the call of {self._store.label(keys[0])}"
             f"{others}, which has called another actor with a journal"
         )

@@ -16,13 +16,13 @@ A call without a key is one of zray's own, and runs as in any journaled actor.
 from __future__ import annotations
 
 import pickle
-from collections import OrderedDict
-from collections.abc import Iterable, Set
+import time
+from collections.abc import Callable, Iterator, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from zray.actor import ActorExit, ClassInfo
 from zray.client.actor_client import STREAMING
@@ -31,33 +31,42 @@ from zray.compat.legacy_calls import current_target, is_old_form
 from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED
 from zray.protocol.method_names import IF_EXISTS, KILL_KEY, UPGRADE, WATCH_KEY, CallTarget
+from zray.protocol.rows import ShardCounts
 from zray.supervision import ActorEnd
 
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
+from ..methods.deadlocks import Deadlocks
+from ..methods.dispatcher import Dispatcher
+from ..methods.event_loop import EventLoop
+from ..methods.executor import CallQueue, NotQuiescentError, RunningCall
 from ..methods.instance import Instance
-from ..methods.mailbox import CallId, Mailbox, Reason, Skip
+from ..methods.mailbox import Mailbox, Reason, Skip
 from ..recovery import rng_state
 from ..recovery.attempts import call_id_of
-from ..recovery.components import Components
+from ..recovery.output_commit import restart_from_copies
 from ..recovery.recorded_clocks import monotonic as _now
+from ..recovery.recovery import Recovery
 from .activations import Activations
+from .blame import Blame
+from .database import slot_of
 from .fibers import Fibers
 from .hub import Hub
-from .key_methods import UNLOAD, KeyMethods
-from .key_random import KeyRandom
+from .key_methods import KeyMethods
 from .open_calls import OpenCalls, open_row
 from .pauses import Pauses
+from .run_queue import RunQueue
+from .running_turn import RunningTurn
+from .shard import Shard
+from .subscriptions import KeySubscriptions
+from .suspects import Suspects
 from .timers import KeyTimers
 from .turn import Activation, ActiveKey, LocalCall, Turn
-from .turn_hooks import TurnHooks
+from .turn_hooks import TurnAttempts, TurnHooks
 from .turn_runner import TurnRunner
 from .turn_waits import TurnWaits
 
-if TYPE_CHECKING:
-    from ..methods.actor_executor import ActorExecutor
-    from .shard_store import ShardStore
-
+_SERIAL = {"": 1}
 _SLICE_S = 0.01
 _STARTING_MAX = knobs.waits(128, tiny=1)
 """The number of async turns that start before the event loop gets to run them."""
@@ -68,41 +77,82 @@ _NO_RESTART = pickle.dumps((True,), 5)
 
 
 class ShardExecutor:
-    """The Executor of one incarnation of a shard, which also connects its parts."""
+    """The Runner and Executor of one incarnation of a shard, which also connects its parts."""
 
-    def __init__(self, actors: ActorExecutor, instance: Instance, store: ShardStore) -> None:
-        self.context, self.dispatcher = actors.context, actors.dispatcher
-        self.instance, self.store = instance, store
-        assert instance.recovery is not None
-        self.recovery = instance.recovery
-        self.parts: Components = instance.recovery.parts
-        self.commits = self.parts.commits
-        loop = actors.make_loop().loop if ClassInfo(store.instance_class).asynchronous else None
-        self.hub = Hub(self.context, loop)
-        self.methods, self.runner = KeyMethods(self), TurnRunner(self)
-        self.deadlocks = actors.deadlocks
-        self.fibers = Fibers(self.hub, self.context.runtime, self.runner)
-        self.activations, self.timers = Activations(self), KeyTimers(self)
-        self.hooks, self.waits = TurnHooks(self), TurnWaits(self, instance.value.interleave)
-        self.open_calls = OpenCalls(store, instance)
-        self.open_calls.recover_attempts(self.parts.attempts.earlier)
-        if self.parts.attempts.earlier:
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        deadlocks: Deadlocks,
+        make_loop: Callable[[], EventLoop],
+        instance: Instance,
+        recovery: Recovery,
+    ) -> None:
+        self.context = context = dispatcher.context
+        self.dispatcher, self.instance, self.recovery = dispatcher, instance, recovery
+        self.parts = parts = recovery.parts
+        self.commits, self.probe_after_s = parts.commits, parts.executor.probe_after_s
+        shard: Shard = instance.value
+        self.store = store = shard.store
+        if instance.spec.survives_node:
+            store.on_unusable(partial(restart_from_copies, instance.description))
+        loop = make_loop().loop if ClassInfo(store.instance_class).asynchronous else None
+        self.hub = hub = Hub(context, loop)
+        self.fibers = fibers = Fibers(hub, context.runtime)
+        self.open_calls = calls = OpenCalls(store, instance)
+        calls.recover_attempts(parts.attempts.earlier)
+        if parts.attempts.earlier:
             rng_state.reseed_rngs()  # A repeated turn may draw the checkpoint's numbers.
-        self.random = KeyRandom(store, self.hooks.running_attempts)
-        self.turns: dict[Turn, None] = {}
-        self.is_running = False
-        self.ready: OrderedDict[ActiveKey, None] = OrderedDict()
-        """The keys that may be able to start a turn."""
-        self._urgent: dict[ActiveKey, None] = {}
-        """The keys that another key may wait for, which go on during an exclusive wait."""
+        self.queue = queue = RunQueue(instance, fibers, calls, shard.interleave, self._run)
+        suspects = Suspects(parts.attempts.earlier, calls.expected, time.time())
+        self.blame = blame = Blame(parts.commits, queue, suspects)
+        self.timers = timers = KeyTimers(
+            context.runtime, instance, store, fibers, parts.timers, self._add_local
+        )
+        of_turns = context, parts, store, queue, fibers, calls, blame, timers
+        self.hooks = hooks = TurnHooks(*of_turns, self.commit, self._new_attempts)
+        self.activations = activations = Activations(
+            dispatcher, store, queue, fibers, timers, hooks.random, self._new_key
+        )
+        self.methods = KeyMethods(
+            instance, dispatcher.callers, store, fibers, timers, hooks, activations
+        )
+        self.runner = fibers.scheduler = TurnRunner(
+            *of_turns, hooks, activations, self.methods, self.commit, self.notify_watches
+        )
+        self.waits = TurnWaits(
+            dispatcher, deadlocks, instance, store, queue, fibers, blame, timers, hooks, self.runner
+        )
+        self.pauses = Pauses(
+            context, instance, store, hub, queue, calls, activations, suspects, self._change_code
+        )
         self._watches: dict[bytes, list[ActorCall]] = {}
-        self.pauses = Pauses(self)
         if loop is not None:
             vars(loop)["run_in_executor"] = partial(self._run_in_executor, loop.run_in_executor)
-        self.hooks.install()
+        self._install_hooks()
         self.timers.start()
         for each in self.open_calls.interrupted():
             self._add_interrupted(each)
+        store.executor = self
+        store.subscriptions = KeySubscriptions(
+            context, instance, store, queue, fibers, calls, parts.commits
+        )
+        store.subscriptions.start()
+
+    def _install_hooks(self) -> None:
+        hooks: Any = self.context.runtime.hooks
+        hooks.recorder = self.context.journaled = self.hooks
+        hooks.turns = waits = self.waits
+        hooks.check_wait, hooks.check_await = waits.check_wait, waits.check_await
+        self.recovery.read_for_keys = self.hooks.observe
+
+    def _new_key(self, packed: bytes) -> ActiveKey:
+        mailbox = Mailbox(self.dispatcher.callers, _SERIAL, is_serial=True)
+        mailbox.policy_of = self.methods.mailbox.policy_of
+        mailbox.is_repeat = self.instance.mailbox.is_repeat
+        return ActiveKey(packed, slot_of(packed), mailbox, self.methods.info.for_key(packed))
+
+    def _new_attempts(self, turn: Turn) -> TurnAttempts:
+        return TurnAttempts(self.context, self.methods, self.parts, self.hooks, turn)
 
     def _add_interrupted(self, local: LocalCall) -> None:
         call = local.call
@@ -112,16 +162,16 @@ class ShardExecutor:
             packed = self._target_of(members_of(call)[0]).key
         assert packed is not None
         self.open_calls.open_keys[call_id_of(call)] = packed
-        self.add_local(packed, local)
-        self._mark_if_awaited(self.activations.find(packed), members_of(call)[-1])
+        self._add_local(packed, local)
+        self.queue.mark_if_awaited(self.activations.find(packed), members_of(call)[-1])
 
     def _run_in_executor(self, run: Any, executor: Any, *job: Any) -> Any:
         if executor is None or isinstance(executor, ThreadPoolExecutor):
             job = copy_context().run, *job  # Its calls and waits are those of this turn.
         future = run(executor, *job)
         if (turn := self.fibers.turn) is not None:
-            self.runner.in_thread[turn] = None
-            future.add_done_callback(lambda _future: self.runner.in_thread.pop(turn, None))
+            self.blame.in_thread[turn] = None
+            future.add_done_callback(lambda _future: self.blame.in_thread.pop(turn, None))
         return future
 
     # -- For the worker --------------------------------------------------------------------------
@@ -130,7 +180,7 @@ class ShardExecutor:
         if self.hub.loop is None:
             self._run()
         else:
-            self.run_soon()
+            self.queue.run_soon()
 
     def abandon(self, _instance: Instance, /) -> None:
         self.hub.is_closed = True
@@ -155,23 +205,11 @@ class ShardExecutor:
         keys = self.activations.keys.values()
         return [key.packed for key in keys if creates(key) and not (key.turn and key.turn.end)]
 
-    def mailbox_of(self, client: bytes, number: int) -> Mailbox:
-        """Return the mailbox in which a call is cancelled (I/O thread)."""
-        if self._watches:
-            self.hub.soon(partial(self._cancel_watch, client, number))
-        key = self.open_calls.unfinished.get((client, number))
-        return self.instance.mailbox if key is None else key.mailbox
-
-    def waiting(self) -> list[ActorCall]:
-        """Return the calls in the mailboxes of keys (any thread, with the instance's lock)."""
-        keys = set(self.open_calls.unfinished.copy().values())
-        return [call for key in keys if key is not None for call in key.mailbox.waiting()]
-
-    def running(self) -> list[ActorCall]:
+    def begun_calls(self) -> list[ActorCall]:
         """Return the calls of the turns, and the interrupted calls that will run again."""
         keys = self.activations.keys.values()
         local = [each.call for key in keys for each in key.local]
-        return local + [turn.call for turn in self.turns]
+        return local + [turn.call for turn in self.queue.turns]
 
     def cancel_watches_of(self, gone: Set[bytes]) -> None:
         for call in [call for calls in self._watches.values() for call in calls]:
@@ -184,56 +222,73 @@ class ShardExecutor:
             key.mailbox.forget(gone)
         self.open_calls.forget(gone)
 
-    def turn_of(self, identity: CallId | None) -> Turn | None:
-        """Return the turn of a call that has started."""
-        for turn in self.turns if identity else ():
-            if any((each.client, each.number) == identity for each in turn.members):
-                return turn
-        return None
+    def counts(self) -> ShardCounts:
+        instance, store, now = self.instance, self.store, _now()
+        starts = (each.started_at for each in self.running(instance) if each.started_at)
+        return ShardCounts(
+            instance.actor.hex(),
+            instance.spec.name or "",
+            instance.spec.namespace,
+            store.instance_class.__name__,
+            keys=store.anchor.key_count or 0,
+            active_keys=len(self.queue.keys),
+            timers=store.anchor.timer_count,
+            running_s=now - min(starts, default=now),
+        )
 
-    # -- Exclusive waits -------------------------------------------------------------------------
+    # -- The Executor protocol -------------------------------------------------------------------
 
-    def may_run(self, key: ActiveKey, turn: Turn | None) -> bool:
-        interleaving = self.waits.interleaving
-        if not interleaving.waits:
-            return True
-        if interleaving.option is None and key.last_awaited in self.open_calls.unfinished:
-            return True
-        return interleaving.may_run(turn, key.packed)
+    def running(self, _instance: Instance, /) -> list[RunningCall]:
+        current, turns = self.fibers.turn, [*self.queue.turns.copy()]
+        turns.sort(key=lambda each: (each is not current, not each.key.mailbox.inbox))
+        return [*map(self._report, turns)]
 
-    def _mark_if_awaited(self, key: ActiveKey, call: ActorCall) -> None:
-        if call.target.is_awaited:
-            key.last_awaited = call.client, call.number
-            self._urgent[key] = None
+    def _report(self, turn: Turn) -> RunningCall:
+        return RunningTurn(self.instance, turn, self.store, self.fibers, self.runner.entered_at)
 
-    def hurry(self, keys: Iterable[bytes]) -> None:
-        """Let these keys go on, because an exclusive wait needs them."""
-        active = self.activations.keys
-        self._urgent.update((active[each], None) for each in keys if each in active)
+    def queued(self, instance: Instance, /) -> list[ActorCall]:
+        with instance.lock:
+            keys = set(self.open_calls.unfinished.copy().values())
+            routed = [call for key in keys if key is not None for call in key.mailbox.waiting()]
+            return routed + instance.mailbox.waiting()
 
-    def on_wait_ended(self) -> None:
-        if self.fibers.gated or self.ready:
-            if self.waits.interleaving.waits:
-                self._urgent[next(reversed(self.waits.interleaving.waits)).key] = None
-            self.run_soon()
+    def queues(self, instance: Instance, undelivered: list[ActorCall], /) -> Iterator[CallQueue]:
+        if (turn := self.fibers.turn) is not None:  # It has the thread that all keys need.
+            calls = (*self.queued(instance), *undelivered)
+            if waiting := [call for call in calls if not call.is_answered]:
+                yield CallQueue(self.runner.entered_at, waiting, [turn.call], turn.key.packed)
+        for turn in self.queue.turns.copy():
+            waiting = [call for call in turn.key.mailbox.waiting() if not call.is_answered]
+            if waiting and turn.running.started_at:
+                yield CallQueue(turn.running.started_at, waiting, [turn.call], turn.key.packed)
 
-    def _next_key(self) -> ActiveKey | None:
-        """Remove and return a key that may be able to start or resume a turn."""
-        if (interleaving := self.waits.interleaving).waits and interleaving.is_exclusive:
-            while self._urgent:
-                key, _none = self._urgent.popitem()
-                if self.may_run(key, key.turn):
-                    self.ready.pop(key, None)
-                    return key
-            return None
-        if self.fibers.gated:
-            return next(iter(self.fibers.gated))
-        return self.ready.popitem(last=False)[0] if self.ready else None
+    def blockers(self, _instance: Instance, call: ActorCall, /) -> list[RunningCall]:
+        key = self.queue.keys.get(call.target.key or b"")
+        turns = dict.fromkeys((key.turn if key else None, self.waits.turn_with_thread()))
+        return [self._report(each) for each in turns if each and each.call is not call]
+
+    def mailbox_of(self, instance: Instance, client: bytes, number: int, /) -> Mailbox:
+        if self._watches:
+            self.hub.soon(partial(self._cancel_watch, client, number))
+        key = self.open_calls.unfinished.get((client, number))
+        return instance.mailbox if key is None else key.mailbox
+
+    def has_run(self, call: ActorCall, /) -> bool:
+        return self.parts.executor.has_run(call)
+
+    def quiesce(self, instance: Instance, timeout_s: float, /) -> bool:
+        """Check the result of the pause that precedes the barrier's call (pauses.py)."""
+        if not self.parts.executor.quiesce(instance, timeout_s):
+            return False
+        if obstacle := self.pauses.describe_open_calls():
+            advice = "Upgrade again later, or end that call with zray.kill() of its key"
+            raise NotQuiescentError(f"{obstacle}. {advice}")
+        return True
+
+    def save(self, instance: Instance, timeout_s: float, /) -> None:
+        self.parts.executor.save(instance, timeout_s)
 
     # -- The loop --------------------------------------------------------------------------------
-
-    def run_soon(self) -> None:
-        self.hub.soon(self._run)
 
     def _run(self) -> None:
         """Route calls and start turns for one time slice, and commit when nothing is left."""
@@ -242,26 +297,27 @@ class ShardExecutor:
         if context.is_congested:
             self.hub.at(_now() + _CONGESTED_S, self._run)
             return
-        self.is_running = True
+        self.queue.is_running = True
         while not (is_idle or mailbox.is_closed):
             if (now := _now()) > end or fibers.starting >= _STARTING_MAX:
                 if fibers.starting >= _STARTING_MAX:
                     knobs.reached("_STARTING_MAX")
                 context.runtime.receiver.read_in_background()
-                self.run_soon()
+                self.queue.run_soon()
                 break
             if mailbox.inbox:
                 self._route()
-            if (key := self._next_key()) is None:
+            if (key := self.queue.next_key()) is None:
                 is_idle = not mailbox.inbox
                 continue
             if is_gated := key in fibers.gated:
                 fibers.open_gate(key)
             self._start(key, now)
             if is_gated and self.hub.loop is not None:
-                self.run_soon()  # Its task must take its step first, which may be exclusive again.
+                # Its task must take its step first, which may be exclusive again.
+                self.queue.run_soon()
                 break
-        self.is_running = False
+        self.queue.is_running = False
         if not (mailbox.is_closed or fibers.starting) and (
             is_idle or self.pauses.drain is not None
         ):
@@ -270,14 +326,18 @@ class ShardExecutor:
     def _on_nothing_to_start(self) -> None:
         context, mailbox = self.context, self.instance.mailbox
         self.commit()
-        self.runner.blame(None)
-        if self.turns or self.hub.loop is not None or context.runtime.session.actors.dirty:
+        self.blame.record(None)
+        if self.queue.turns or self.hub.loop is not None or context.runtime.session.actors.dirty:
             context.runtime.sender.flush()
         if self.hub.loop is not None and context.values.pinned:
-            context.values.evict_pins(idle=not self.turns)
+            context.values.evict_pins(idle=not self.queue.turns)
         if self.pauses.drain is not None:
             self.pauses.advance(self.pauses.drain)
-        elif mailbox.is_drained and not any(self.open_calls.unfinished.values()) and not self.turns:
+        elif (
+            mailbox.is_drained
+            and not any(self.open_calls.unfinished.values())
+            and not self.queue.turns
+        ):
             self.dispatcher.on_stopped(self.instance)
 
     def commit(self, *, has_output: bool = False) -> None:
@@ -320,10 +380,10 @@ class ShardExecutor:
                 if name == KILL_KEY:
                     self._kill(key, call)
                 key.mailbox.inbox.append(call)
-                self.ready[key] = None
-                if target.is_awaited or self.waits.interleaving.waits:
-                    self._mark_if_awaited(key, call)
-                    self._urgent[key] = None
+                self.queue.ready[key] = None
+                if target.is_awaited or self.queue.interleaving.waits:
+                    self.queue.mark_if_awaited(key, call)
+                    self.queue.urgent[key] = None
         if not is_new:
             self._on_duplicate(call)
         elif has_run:
@@ -346,7 +406,9 @@ class ShardExecutor:
     def _on_duplicate(self, call: ActorCall) -> None:
         """Answer a resent call, unless its turn will. A running stream may have lost items."""
         identity, unfinished = (call.client, call.number), self.open_calls.unfinished
-        if identity not in unfinished or (call.returns == STREAMING and self.turn_of(identity)):
+        if identity not in unfinished or (
+            call.returns == STREAMING and self.queue.turn_of(identity)
+        ):
             self.run_unkeyed(Skip(call, Reason.DUPLICATE))
 
     def _start(self, key: ActiveKey, now: float) -> None:
@@ -354,7 +416,7 @@ class ShardExecutor:
         if key.turn is not None:
             return
         if not (key.local or mailbox.inbox):
-            self._urgent.pop(key, None)
+            self.queue.urgent.pop(key, None)
             return
         if (pauses.drain is not None or pauses.suspects.held) and pauses.pause_if_necessary(key):
             return
@@ -368,51 +430,27 @@ class ShardExecutor:
         if isinstance(taken, ActorCall):
             key.activation = key.activation or Activation(self.hub.variables_for_key())
             turn = key.turn = Turn(key, taken, local, key.activation)
-            self.turns[turn] = None
+            self.queue.turns[turn] = None
             self.fibers.start(turn, partial(self.runner.run, turn))
         elif taken is not None:
             self.dispatcher.answer_skip(taken)
             self.open_calls.finish(taken.call.client, taken.call.number)
-            self.make_ready(key)
+            self.queue.make_ready(key)
         elif (timer := mailbox.timer) is not None:
             mailbox.timer = None
             self.hub.at(timer.due_at, partial(self._on_batch_due, key, timer.first))
 
-    def make_ready(self, key: ActiveKey) -> None:
-        self.ready[key] = None
-        if self.waits.interleaving.waits or key.last_awaited in self.open_calls.unfinished:
-            self._urgent[key] = None
-
     def _on_batch_due(self, key: ActiveKey, first: ActorCall) -> None:
         with self.instance.lock:
             key.mailbox.batch_due(first)
-        self.make_ready(key)
-        self.run_soon()
+        self.queue.make_ready(key)
+        self.queue.run_soon()
 
-    def add_local(self, packed: bytes, local: LocalCall) -> None:
-        key = self.activations.find(packed)
-        key.local.append(local)
-        self.make_ready(key)
-        self.run_soon()
+    def _add_local(self, packed: bytes, local: LocalCall) -> None:
+        self.queue.add_local(self.activations.find(packed), local)
 
-    def unload_in_turn(self, key: ActiveKey) -> None:
-        """Evict an instance whose __ray_shutdown__ may wait."""
-        call = ActorCall(bytes(8), 0, b"", 1, UNLOAD, 1, pickle.dumps((), 5))
-        self.add_local(key.packed, LocalCall(call))
-
-    def on_finished(self, key: ActiveKey, turn: Turn) -> None:
-        """Let a key start its next turn."""
-        turn.is_finished, key.turn, self.fibers.turn = True, None, None
-        del self.turns[turn]
-        with self.instance.lock:
-            key.mailbox.default.running.clear()
-        if key.local or key.mailbox.inbox:
-            self.make_ready(key)
-            return
-        if self._urgent:
-            self._urgent.pop(key, None)
-        if key.transient is None:
-            del self.activations.keys[key.packed]
+    def unload(self, packed: bytes) -> None:
+        self.queue.unload_in_turn(self.activations.find(packed))
 
     # -- The end of a key ------------------------------------------------------------------------
 
@@ -448,7 +486,7 @@ class ShardExecutor:
                         del self._watches[packed]
                     self.dispatcher.answer_skip(Skip(call, Reason.CANCELLED))
                     self.open_calls.finish(client, number)
-                    self.run_soon()
+                    self.queue.run_soon()
                     return
 
     # -- Calls without a key ---------------------------------------------------------------------
@@ -462,7 +500,16 @@ class ShardExecutor:
         with self.dispatcher.calls.entered(instance.running):
             self.dispatcher.run_journaled(instance, taken, None)
         self.hooks.idempotent_calls.idempotency_keys.end()
-        self.hooks.install()
+        self._install_hooks()
+        self.stop_if_ended()
+
+    def _change_code(self, upgrade: ActorCall | None) -> None:
+        """Run the call of an upgrade after its pause, or else reload for an edit."""
+        if upgrade is not None:
+            self.run_unkeyed(upgrade)
+            return
+        with self.dispatcher.calls.entered(self.instance.running):
+            self.recovery.end_for_reload()
         self.stop_if_ended()
 
     def stop_if_ended(self) -> None:

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from zray.client import global_state
 from zray.journal.checkpoints import ShardRecord
@@ -19,15 +18,15 @@ from zray.protocol import knobs
 from zray.protocol.packing import unpackb
 from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
+from zray.serialization.routing_keys import unpack_key
 
 from ..recovery.state_store import StateStore
 from .database import CODE, HOLE, LONG_STATE, OPEN_CALL, STATE, StateDatabase
 from .stored_refs import StoredRefs
 
 if TYPE_CHECKING:
-    from ..methods.actor_executor import ActorExecutor
     from ..methods.instance import Instance
-    from .shard_executor import ShardExecutor
+    from .open_calls import OpenCalls
     from .subscriptions import KeySubscriptions
 
 _PAGE_BYTES = 4096
@@ -42,6 +41,16 @@ _CHECKED_MAX = knobs.raises(1000)
 code cannot load the state of another key, the calls to that key raise the error."""
 
 
+class RunningShard(Protocol):
+    """The part of the executor that the state of a shard needs."""
+
+    instance: Instance
+    open_calls: OpenCalls
+
+    def busy_keys(self) -> list[bytes]: ...
+    def close(self) -> None: ...
+
+
 class ShardStore(StateStore):
     """The StateStore of one incarnation of a shard.
 
@@ -52,7 +61,7 @@ class ShardStore(StateStore):
     """
 
     subscriptions: KeySubscriptions
-    """Set by start()."""
+    """Set when the shard starts its keys."""
 
     def __init__(
         self,
@@ -76,7 +85,7 @@ class ShardStore(StateStore):
         )
         self.codec = StateCodec(instance_class, bindings.active)
         self.refs = StoredRefs(global_state.runtime(), self, live, info.actor_id)
-        self.executor: ShardExecutor | None = None
+        self.executor: RunningShard | None = None
         self._stored_code = dict(self.scan(CODE))
         stored_code.provide(self._stored_code)
         self._new: set[bytes] = set()
@@ -138,17 +147,16 @@ class ShardStore(StateStore):
             with self.refs.loading(STATE + key):
                 self.codec.decode(state)
 
-    def start(self, actors: ActorExecutor, instance: Instance, /) -> ShardExecutor:
-        from ..recovery.output_commit import restart_from_copies
-        from .shard_executor import ShardExecutor  # A driver imports this module too.
-        from .subscriptions import KeySubscriptions
+    def on_unusable(self, restart: Callable[[str], None]) -> None:
+        """Have a damaged database call this function, because the shard has another copy."""
+        self._database.on_unusable = restart
 
-        if instance.spec.survives_node:
-            self._database.on_unusable = partial(restart_from_copies, instance.description)
-        self.executor = ShardExecutor(actors, instance, self)
-        self.subscriptions = KeySubscriptions(self.executor)
-        self.subscriptions.start()
-        return self.executor
+    def label(self, key: bytes) -> str:
+        try:
+            shown = unpack_key(key)
+        except (ValueError, TypeError):  # A gateway may send any bytes, and only that call fails.
+            shown = key
+        return f"{self.instance_class.__name__}({shown!r})"
 
     # -- Rows ------------------------------------------------------------------------------------
 

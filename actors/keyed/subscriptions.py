@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from zray import errors
 from zray.groups.fan_out import Table
@@ -32,11 +32,15 @@ from zray.session.routes import ActorRoute
 from zray.topics.key_subscriptions import OwnShard
 from zray.topics.subscriptions import METHOD_STEM_BYTES, Row, await_leases, digest, stem_of
 
+from ..execution_context import ExecutionContext
+from ..methods.instance import Instance
+from ..recovery.commits import Commits
 from ..recovery.recorded_clocks import monotonic as _now
 from .database import STATE, SUBSCRIPTION_DIGESTS, SUBSCRIPTIONS, slot_of
-
-if TYPE_CHECKING:
-    from .shard_executor import ShardExecutor
+from .fibers import Fibers
+from .open_calls import OpenCalls
+from .run_queue import RunQueue
+from .shard_store import ShardStore
 
 _FORMAT = 2
 """The format of a row. Format 1 is the list of digests."""
@@ -105,9 +109,20 @@ def _namespace_of(entry: Row) -> str:
 class KeySubscriptions(OwnShard):
     """The subscriptions of one incarnation of a shard."""
 
-    def __init__(self, executor: ShardExecutor) -> None:
-        self._executor, self._store = executor, executor.store
-        self._runtime, self._info = executor.context.runtime, executor.instance.info
+    def __init__(
+        self,
+        context: ExecutionContext,
+        instance: Instance,
+        store: ShardStore,
+        queue: RunQueue,
+        fibers: Fibers,
+        open_calls: OpenCalls,
+        commits: Commits,
+    ) -> None:
+        self._context, self._instance, self._store = context, instance, store
+        self._queue, self._fibers, self._open_calls = queue, fibers, open_calls
+        self._commits = commits
+        self._runtime, self._info, self._hub = context.runtime, instance.info, fibers.hub
         self._index = Table(self._runtime, messages.TOPICS_NAMESPACE)
         durable = self._info.spec.durable
         # A copy of a durable directory has the same identity, and may run at the same time.
@@ -169,7 +184,7 @@ class KeySubscriptions(OwnShard):
     # -- Changes ---------------------------------------------------------------------------------
 
     def is_local(self, route: ActorRoute) -> bool:
-        is_main = get_ident() == self._executor.context.main_thread
+        is_main = get_ident() == self._context.main_thread
         return is_main and route.identity == self._info.identity
 
     def subscribe(self, name: str, namespace: str, fields: Sequence[Any]) -> None:
@@ -210,11 +225,10 @@ class KeySubscriptions(OwnShard):
         self._unregister(rows)
 
     def finish_local_change(self) -> None:
-        executor = self._executor
-        if (turn := executor.hooks.turn()) is not None:
-            executor.open_calls.open(turn)  # After a crash, the state must catch up with the row.
-        executor.commits.add()  # A background task has no turn that would commit.
-        executor.run_soon()
+        if (turn := self._fibers.journaled_turn()) is not None:
+            self._open_calls.open(turn)  # After a crash, the state must catch up with the row.
+        self._commits.add()  # A background task has no turn that would commit.
+        self._queue.run_soon()
         self._await_leases()
 
     # -- The index -------------------------------------------------------------------------------
@@ -248,7 +262,7 @@ class KeySubscriptions(OwnShard):
             yield
         except errors.GcsError:
             self._is_stale = True
-            self._executor.hub.at(_now() + _RETRY_S, self._try_to_reconcile)
+            self._hub.at(_now() + _RETRY_S, self._try_to_reconcile)
             raise
 
     def _await_leases(self) -> None:
@@ -261,7 +275,7 @@ class KeySubscriptions(OwnShard):
             self._reconcile()
         except errors.GcsError as error:
             text = "zray: %s cannot register the subscriptions of its keys yet, and will retry: %s"
-            _log.warning(text, self._executor.instance.description, error)
+            _log.warning(text, self._instance.description, error)
 
     def _reconcile(self) -> None:
         """Make a stale index equal to the rows."""
@@ -314,7 +328,7 @@ class KeySubscriptions(OwnShard):
         return bool(rows) and all(_namespace_of(each) == durable.namespace for each in entries)
 
     def _warn_of_digests(self, slots: list[bytes]) -> None:
-        label = self._executor.activations.label
+        label = self._store.label
         names = [
             label(slot[1:]) if slot.startswith(STATE) else "a long key"
             for slot in slots[:_NAMED_KEYS]
@@ -323,5 +337,5 @@ class KeySubscriptions(OwnShard):
             "zray: %s cannot restore the subscriptions of %d keys, such as %s, because zray 0.3"
             " stored only their digests. Subscribe those keys again, or call each once if its"
             " __zray_start__ subscribes. Unsubscribe a key that needs none",
-            *(self._executor.instance.description, len(slots), ", ".join(names)),
+            *(self._instance.description, len(slots), ", ".join(names)),
         )

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
 from zray.client.call_timers import Timer
+from zray.client.core_worker import CoreWorker
 from zray.host.boot_clock import RESUME_CHECK_S
 from zray.protocol import knobs, outcome
 from zray.protocol.ids import number_of
@@ -29,12 +30,14 @@ from zray.session.routes import ActorRoute
 from zray.supervision import watch_route
 
 from ..actor_call import ActorCall
-from ..recovery.timer_table import TimerCall
+from ..methods.instance import Instance
+from ..recovery.timer_table import TimerCall, TimerTable
 from .database import DUE, TIMER
+from .fibers import Fibers
+from .shard_store import ShardStore
 from .turn import ActiveKey, LocalCall, Turn
 
 if TYPE_CHECKING:
-    from .shard_executor import ShardExecutor
     from .stored_refs import Ref
 
 FIRE, END = "__zray_fire__", "__zray_end__"
@@ -78,11 +81,19 @@ class KeyTimer(Timer):
 class KeyTimers:
     """The timers of one incarnation of a shard."""
 
-    def __init__(self, executor: ShardExecutor) -> None:
-        self._executor, self._store, self._hub = executor, executor.store, executor.hub
-        self._runtime = executor.context.runtime
-        self.own_route: ActorRoute = executor.parts.timers.own_route()
-        self._clock = executor.parts.timers.clock
+    def __init__(
+        self,
+        runtime: CoreWorker,
+        instance: Instance,
+        store: ShardStore,
+        fibers: Fibers,
+        table: TimerTable,
+        add_local: Callable[[bytes, LocalCall], None],
+    ) -> None:
+        self._runtime, self._instance, self._store = runtime, instance, store
+        self._fibers, self._add_local = fibers, add_local
+        self._hub, self.table, self._clock = fibers.hub, table, table.clock
+        self.own_route: ActorRoute = table.own_route()
         self._live: dict[bytes, KeyTimer] = {}
         self._window: list[bytes] = []
         """A heap of the unfired rows by due time below `_horizon`. Some may have been deleted."""
@@ -150,12 +161,14 @@ class KeyTimers:
         data = self._store.read(TIMER + key.slot + timer_id)
         return None if data is None else TimerRow(*unpackb(data))
 
-    def fire(self, turn: Turn, timer_id: bytes, due: float) -> None:
+    def fire(
+        self, turn: Turn, activate: Callable[[Turn], object], timer_id: bytes, due: float
+    ) -> None:
         """Make the call of a timer, unless that has changed since it came due."""
         key, row = turn.key, self._read(turn.key, timer_id)
         if row is None or row.due != due:
             return
-        self._executor.activations.activate(turn)
+        activate(turn)
         with self._store.refs.loading(TIMER + key.slot + timer_id):
             call = TimerCall(*self._store.codec.loads(row.payload))
         method, watched = call.method, call.watched
@@ -184,10 +197,12 @@ class KeyTimers:
         if row.period_s is None:
             changes[timer] = result
 
-    def end(self, turn: Turn, timer_id: bytes, error: bytes) -> None:
+    def end(
+        self, turn: Turn, activate: Callable[[Turn], object], timer_id: bytes, error: bytes
+    ) -> None:
         """Remove a timer that was cancelled from outside its key."""
         if self._read(turn.key, timer_id) is not None:
-            self._executor.activations.activate(turn)  # Its state may have the reference.
+            activate(turn)  # Its state may have the reference.
             turn.own_effects().timers[self.reference(turn.key, timer_id)] = error
 
     # -- At the end of a turn --------------------------------------------------------------------
@@ -254,7 +269,7 @@ class KeyTimers:
 
     def _fire_due(self) -> None:
         if (
-            len(self.own_route.outgoing) + len(self._executor.instance.mailbox.inbox)
+            len(self.own_route.outgoing) + len(self._instance.mailbox.inbox)
             > _WINDOW
             < len(self.own_route.pending)
         ):
@@ -287,17 +302,15 @@ class KeyTimers:
         # The identity stays the same after a crash, so that the attempts are counted.
         client = hashlib.blake2b(packb(args), digest_size=8).digest()
         call = ActorCall(client, 0, b"", 1, method, 1, pickle.dumps(args, 5))
-        self._executor.add_local(key, LocalCall(call))
+        self._add_local(key, LocalCall(call))
 
     def retry(self, turn: Turn, delay_s: float = _FAILED_RETRY_S) -> None:
         """Repeat a step that has failed, for example because the key's state does not load."""
-        again: Callable[[], None] = partial(
-            self._executor.add_local, turn.key.packed, LocalCall(turn.call)
-        )
+        again: Callable[[], None] = partial(self._add_local, turn.key.packed, LocalCall(turn.call))
         self._hub.at(time.monotonic() + delay_s, again)
 
     def request_end(self, timer: KeyTimer, error: bytes) -> None:
-        turn = self._executor.hooks.turn()
+        turn = self._fibers.journaled_turn()
         if turn is not None and turn.key.packed == timer.key:
             turn.own_effects().timers[timer] = error
         else:

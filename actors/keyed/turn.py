@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from .turn_hooks import TurnAttempts
     from .wait_graph import Wait
 
+UNLOAD = "__zray_unload__"
+"""The method of a turn that only ends an activation."""
 RESTARTS = ("", "")
 """The end of an activation that is no end of its key, so no watch learns of it."""
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 from hashlib import blake2b
 from itertools import takewhile
 from threading import get_ident
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from zray import errors
 from zray.client.actor_client import STREAMING
@@ -27,16 +27,23 @@ from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute, HeldCall, HeldCalls
 
 from .. import current_task
-from ..execution_context import CallForm
+from ..execution_context import CallForm, ExecutionContext
+from ..methods.instance import Instance
 from ..recovery import put_checksums
 from ..recovery.attempt_log import AttemptLog, NewCall
 from ..recovery.attempts import Attempts
+from ..recovery.components import Components
 from ..recovery.idempotency_keys import parent_id_of
 from ..recovery.idempotent_calls import IdempotentCalls
+from .blame import Blame
+from .fibers import Fibers
+from .key_random import KeyRandom
+from .open_calls import OpenCalls
+from .run_queue import RunQueue
+from .shard_store import ShardStore
+from .stored_refs import Ref
+from .timers import KeyTimers
 from .turn import Effects, Turn, current_activation
-
-if TYPE_CHECKING:
-    from .shard_executor import ShardExecutor
 
 _HELD_WARNING_S = 10.0
 
@@ -46,12 +53,25 @@ def not_sent(reason: str) -> bytes:
     return outcome.error(encode_exception(error, where="a key"))
 
 
+class Commit(Protocol):
+    """Commits the finished turns of the shard."""
+
+    def __call__(self, *, has_output: bool = False) -> None: ...
+
+
 class TurnAttempts(AttemptLog):
     """The attempts of one turn. They are rows, because checkpoints are written while it runs."""
 
-    def __init__(self, executor: ShardExecutor, turn: Turn) -> None:
-        super().__init__(executor.context, executor.methods, executor.parts.log, None)
-        self._hooks, self.earlier = executor.hooks, executor.parts.attempts.earlier
+    def __init__(
+        self,
+        context: ExecutionContext,
+        methods: Instance,
+        parts: Components,
+        hooks: TurnHooks,
+        turn: Turn,
+    ) -> None:
+        super().__init__(context, methods, parts.log, None)
+        self._hooks, self.earlier = hooks, parts.attempts.earlier
         self.call = turn.call
         self.has_caller = turn.local is None
         self.first_number = turn.first_number
@@ -65,43 +85,47 @@ class TurnHooks:
 
     is_skipping = False
 
-    def __init__(self, executor: ShardExecutor) -> None:
-        self._executor, self._fibers, self._parts = executor, executor.fibers, executor.parts
-        self._runtime, self._thread = executor.context.runtime, executor.context.main_thread
-        self._session = self._runtime.session
-        self._commits = executor.commits
+    def __init__(
+        self,
+        context: ExecutionContext,
+        parts: Components,
+        store: ShardStore,
+        queue: RunQueue,
+        fibers: Fibers,
+        open_calls: OpenCalls,
+        blame: Blame,
+        timers: KeyTimers,
+        commit: Commit,
+        new_attempts: Callable[[Turn], TurnAttempts],
+    ) -> None:
+        self._context, self._parts, self._queue = context, parts, queue
+        self._fibers, self._open_calls, self._blame = fibers, open_calls, blame
+        self._timers, self._commit, self._new_attempts = timers, commit, new_attempts
+        self._runtime, self._thread = context.runtime, context.main_thread
+        self._session, self._commits, self._hub = context.runtime.session, parts.commits, fibers.hub
+        self.turn = fibers.journaled_turn
+        self.random = KeyRandom(store, self.running_attempts)
+        self.inputs: list[tuple[bytes, Ref]] | None = None
+        """Collects the references of the arguments that are being loaded."""
         worker: Any = self._runtime.hooks.worker
         self.idempotent_calls: IdempotentCalls = worker.idempotent_calls
         self.idempotent_calls.of_thread = self._calls_of_thread
         self._placed: tuple[NewCall | None, bool] = None, False
         """The entry of the call that is being submitted, and whether that is a repeat."""
 
-    def install(self) -> None:
-        hooks: Any = self._runtime.hooks
-        hooks.recorder = self._executor.context.journaled = self
-        hooks.turns = waits = self._executor.waits
-        hooks.check_wait, hooks.check_await = waits.check_wait, waits.check_await
-        self._executor.recovery.read_for_keys = self.observe
-
-    def turn(self) -> Turn | None:
-        """Return the turn whose effects the calling code is a part of."""
-        turn = self._fibers.turn
-        is_own = turn is not None and turn.is_journaled and get_ident() == self._thread
-        return turn if is_own else None
-
     def _caller(self) -> Turn | None:
         """Return the running turn, or the one that has started the calling thread."""
         if get_ident() == self._thread:
             return self._fibers.turn
         running = current_task.current()
-        key = running and self._executor.activations.keys.get(running.info.key or b"")
+        key = running and self._queue.keys.get(running.info.key or b"")
         turn = key.turn if key else None
         return turn if turn is not None and turn.running is running else None
 
     def _calls_of_thread(self) -> IdempotentCalls | None:
         if get_ident() == self._thread:
             return None
-        calls, turn = IdempotentCalls(self._executor.context), self._caller()
+        calls, turn = IdempotentCalls(self._context), self._caller()
         with self._runtime.lock:
             effects = Effects() if turn is None else turn.own_effects()
             effects.thread_calls = effects.thread_calls or calls
@@ -109,7 +133,7 @@ class TurnHooks:
 
     def attempts_of(self, turn: Turn) -> TurnAttempts:
         if turn.attempts is None:
-            turn.attempts = TurnAttempts(self._executor, turn)
+            turn.attempts = self._new_attempts(turn)
         return turn.attempts
 
     def running_attempts(self, turn: Turn) -> Attempts:
@@ -130,15 +154,15 @@ class TurnHooks:
     def track(self, ref: Any) -> None:
         if self._parts.log.archive.nested is not None:
             self._parts.recorder.track(ref)
-        elif self._executor.runner.inputs is not None:
-            self._executor.runner.inputs.append((ref.id, ref))
+        elif self.inputs is not None:
+            self.inputs.append((ref.id, ref))
 
     def on_put(self, ref: Any, /) -> None:
         put_checksums.on_put(ref)
 
     def set_timer(self, payload: Any, delay_s: float, period_s: float | None) -> Any:
         assert self._fibers.turn is not None
-        return self._executor.timers.add(self._fibers.turn, payload, delay_s, period_s)
+        return self._timers.add(self._fibers.turn, payload, delay_s, period_s)
 
     def observe(self, label: str, read: Callable[[], Any]) -> Any:
         turn = self.turn()
@@ -173,20 +197,20 @@ class TurnHooks:
             self.commit_now(turn)
 
     def _log_attempt(self, turn: Turn) -> None:
-        self._executor.random.claim(turn)
+        self.random.claim(turn)
         if turn.attempts is not None and turn.attempts.running.unlogged:
-            self._executor.open_calls.add_record(turn, turn.attempts.running.take_record(0.0))
+            self._open_calls.add_record(turn, turn.attempts.running.take_record(0.0))
             self._commits.add()
 
     def commit_now(self, turn: Turn) -> None:
         self._fibers.turn = None  # The checkpoint is no part of the turn.
         token = current_activation.set(None)
         try:
-            self._executor.commit(has_output=True)
+            self._commit(has_output=True)
         finally:
             self._fibers.turn = turn
             current_activation.reset(token)
-        self._executor.runner.blame(turn)
+        self._blame.record(turn)
 
     # -- The Journaled protocol ------------------------------------------------------------------
 
@@ -236,7 +260,7 @@ class TurnHooks:
         return self._parts.outgoing.is_unsettled(number)
 
     def on_idle(self) -> None:
-        self._executor.commit()
+        self._commit()
         self._parts.outgoing.on_idle()
 
     # -- Held calls ------------------------------------------------------------------------------
@@ -269,14 +293,14 @@ class TurnHooks:
 
     def release(self, turn: Turn, ref_keys: Collection[RefKey] = ()) -> None:
         """Let the calls that the running turn may wait for leave with the next commit."""
-        effects, executor = turn.effects, self._executor
+        effects = turn.effects
         if effects is None or not effects.held:
             return
         if not (needed := self._take_needed(effects, ref_keys)):
             return
         for _route, call in needed:
             if call.number in effects.new_calls:
-                executor.open_calls.open(turn)
+                self._open_calls.open(turn)
                 if (new := effects.new_calls.pop(call.number)) is not None:
                     self.running_attempts(turn).add_call(*new)
         self._log_attempt(turn)
@@ -290,7 +314,7 @@ class TurnHooks:
             return
         if get_ident() == self._thread:
             self.release(turn, ref_keys)
-            if self._executor.hub.loop is None or not turn.may_park:
+            if self._hub.loop is None or not turn.may_park:
                 self.commit_now(turn)
         elif turn.effects is not None:  # No other thread may write to the journal.
             self._parts.checkpointer.send_calls(self._take_needed(turn.effects, ref_keys))
@@ -310,14 +334,14 @@ class TurnHooks:
     def on_suspended(self, effects: Effects) -> None:
         effects.positions = self.idempotent_calls.idempotency_keys.suspend()
         if effects.held:
-            self._executor.hub.at(time.monotonic() + _HELD_WARNING_S, self._warn_of_held)
+            self._hub.at(time.monotonic() + _HELD_WARNING_S, self._warn_of_held)
 
     def _warn_of_held(self) -> None:
-        for turn in self._executor.turns:
+        for turn in self._queue.turns:
             if turn.effects is not None and turn.effects.held:
                 due_at = turn.running.started_at + _HELD_WARNING_S
                 if due_at > time.monotonic():
-                    self._executor.hub.at(due_at, self._warn_of_held)
+                    self._hub.at(due_at, self._warn_of_held)
                     continue
                 method = name_of(next(iter(turn.effects.held.values())).call.method)
                 print(

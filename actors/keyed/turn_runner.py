@@ -13,9 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import closing
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from greenlet import getcurrent
@@ -32,18 +31,26 @@ from zray.serialization.instance_state import EncodedState
 from zray.session.routes import sending_key
 
 from .. import current_task
+from ..execution_context import ExecutionContext
 from ..methods import exit_requests
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
 from ..recovery.attempt_log import warn_of_standing_calls
+from ..recovery.components import Components
 from ..recovery.recorded_clocks import monotonic as _now
-from .open_calls import open_row
-from .timers import END, FIRE
+from .activations import Activations
+from .blame import Blame
+from .fibers import Fibers
+from .key_methods import KeyMethods
+from .open_calls import OpenCalls, open_row
+from .run_queue import RunQueue
+from .shard_store import ShardStore
+from .timers import END, FIRE, KeyTimers
 from .turn import RESTARTS, Activation, Turn, current_activation
+from .turn_hooks import TurnHooks
 
 if TYPE_CHECKING:
-    from .shard_executor import ShardExecutor
-    from .stored_refs import Ref
+    pass
 
 _ANSWERED_MIN = 64
 
@@ -51,38 +58,53 @@ _ANSWERED_MIN = 64
 class TurnRunner:
     """Runs the turns of one shard. It is also the CallValues of their CallExecutor."""
 
-    def __init__(self, executor: ShardExecutor) -> None:
-        self._executor, self._context, self._parts = executor, executor.context, executor.parts
-        self._values, self._session = executor.context.values, executor.context.runtime.session
-        self._commits = executor.commits
-        self._deduplicator = executor.parts.deduplicator
-        self._calls = CallExecutor(executor.context, self._on_exit, values=self, reply=self._reply)
+    def __init__(
+        self,
+        context: ExecutionContext,
+        parts: Components,
+        store: ShardStore,
+        queue: RunQueue,
+        fibers: Fibers,
+        open_calls: OpenCalls,
+        blame: Blame,
+        timers: KeyTimers,
+        hooks: TurnHooks,
+        activations: Activations,
+        methods: KeyMethods,
+        commit: Callable[[], None],
+        notify_watches: Callable[[bytes, str, str], None],
+    ) -> None:
+        self._context, self._parts, self._store = context, parts, store
+        self._queue, self._fibers, self._open_calls = queue, fibers, open_calls
+        self._blame, self._timers, self._hooks = blame, timers, hooks
+        self._activations, self._methods, self._commit = activations, methods, commit
+        self._notify_watches = notify_watches
+        self._values, self._session = context.values, context.runtime.session
+        self._commits, self._deduplicator = parts.commits, parts.deduplicator
+        self._hub, self._random = fibers.hub, hooks.random
+        self._calls = CallExecutor(self._context, self._on_exit, values=self, reply=self._reply)
         self._calls.filter_items = self._checked_items
         self._turn: Turn
         self.entered_at = 0.0
         """The time since which the running turn has had the shard's thread."""
-        self.inputs: list[tuple[bytes, Ref]] | None = None
-        """Collects the references of the arguments that are being loaded."""
         self.answered: set[int] = set()
         """The shard's finished calls to itself, at least until their replies have arrived."""
-        self.in_thread: dict[Turn, None] = {}
-        """The turns that have started a job in an executor. A crash may be their fault."""
 
     # -- Context switches ------------------------------------------------------------------------
 
     def may_run(self, turn: Turn) -> bool:
-        return turn.is_killed or self._executor.may_run(turn.key, turn)
+        return turn.is_killed or self._queue.may_run(turn.key, turn)
 
     def enter(self, turn: Turn) -> None:
         """Prepare to start or resume a turn. Commit first if it may be too slow to wait for."""
-        executor, fibers = self._executor, self._executor.fibers
+        fibers = self._fibers
         if turn.is_finished:  # One of its tasks has outlived it.
-            executor.random.enter(turn.activation)
+            self._random.enter(turn.activation)
             return
         commits = self._commits
         if commits.is_dirty and not commits.may_wait_for(turn.target.method, is_interruptible=True):
             fibers.turn = None  # The checkpoint is no part of the turn.
-            executor.commit()
+            self._commit()
             self._context.runtime.sender.flush()
             fibers.turn = turn
         self._turn, current_task.main = turn, turn.running
@@ -91,61 +113,48 @@ class TurnRunner:
             self._deduplicator.hold_results()
         if turn.effects is not None:
             turn.effects.waits.pop(fibers.running, None)
-            executor.hooks.idempotent_calls.idempotency_keys.resume(turn.effects.positions)
-        generators = executor.random.enter(turn.activation)
+            self._hooks.idempotent_calls.idempotency_keys.resume(turn.effects.positions)
+        generators = self._random.enter(turn.activation)
         if turn.fiber is None:
             turn.found = generators
         self.entered_at = _now()
 
     def leave(self, turn: Turn) -> None:
-        executor = self._executor
-        executor.random.leave(turn.activation)
+        self._random.leave(turn.activation)
         if current_task.main is not turn.running:
             return
         self._commits.record_run(turn.target.method, _now() - self.entered_at)
         if turn.is_deduplicated:
             self._deduplicator.hold_results(is_holding=False)
         if not turn.is_finished and turn.effects is not None:
-            if not executor.hub.is_closed and self._context.exiting is None:
-                executor.hooks.release(turn)  # Otherwise the turn has stopped, and does not wait.
-            executor.hooks.on_suspended(turn.effects)
+            if not self._hub.is_closed and self._context.exiting is None:
+                self._hooks.release(turn)  # Otherwise the turn has stopped, and does not wait.
+            self._hooks.on_suspended(turn.effects)
         current_task.main = None
-        if executor.turns or self.in_thread:
-            self.blame(None)
-        else:  # Inlines blame().
+        if self._queue.turns or self._blame.in_thread:
+            self._blame.record(None)
+        else:  # Inlines Blame.record().
             self._commits.blame(None)
         del self._turn
-        if not executor.is_running:
-            executor.run_soon()
-
-    def blame(self, turn: Turn | None) -> None:
-        """Record what a crash counts against from now on: the running turn, or the waiting ones."""
-        executor = self._executor
-        if turn is None and self.in_thread:
-            turn = next(reversed(self.in_thread))
-        if turn is not None or not executor.turns:
-            self._commits.blame(None if turn is None else turn.call_id)
-        elif (turn := executor.turn_of(executor.pauses.suspects.only_call)) is not None:
-            self._commits.blame(turn.call_id)
-        else:
-            self._commits.blame(executor.pauses.suspects.blamed_id)
+        if not self._queue.is_running:
+            self._queue.run_soon()
 
     # -- For the CallExecutor --------------------------------------------------------------------
 
     def load_arguments(self, data: bytes, writable: bool = False) -> Any:
         turn = self._turn
-        self.inputs, turn.may_park = [], False
+        self._hooks.inputs, turn.may_park = [], False
         try:
             if not turn.is_open:
                 return self._values.load_arguments(data, writable)
-            with self._executor.store.refs.loading(open_row(turn.call_id)):
+            with self._store.refs.loading(open_row(turn.call_id)):
                 arguments = self._values.load_arguments(data, writable)
                 self._values.evict_pins(idle=True)  # The pins know the objects by the stored ids.
                 return arguments
         finally:
-            if self.inputs:
-                turn.inputs += (*self.inputs,)
-            self.inputs, turn.may_park = None, True
+            if self._hooks.inputs:
+                turn.inputs += (*self._hooks.inputs,)
+            self._hooks.inputs, turn.may_park = None, True
 
     def make_outcome(
         self, value: Any, client: bytes, number: int, method: MethodField = ""
@@ -167,7 +176,7 @@ class TurnRunner:
     @calls_user_code
     def _checked_items(self, generator: Any) -> Generator[Any]:
         turn = self._turn
-        with closing(self._executor.hooks.attempts_of(turn).checked_items(generator)) as items:
+        with closing(self._hooks.attempts_of(turn).checked_items(generator)) as items:
             for item in items:
                 turn.is_at_yield = True
                 try:
@@ -187,9 +196,9 @@ class TurnRunner:
         self._fail(turn, self.death_of(turn.key.packed, turn.end[1]))
 
     def death_of(self, key: bytes, reason: str) -> bytes:
-        label = self._executor.activations.label(key)
+        label = self._store.label(key)
         text = f"{label} has ended: {reason}. The next call starts it with its stored state"
-        actor = self._executor.instance.actor.hex()
+        actor = self._methods.actor.hex()
         error = errors.ActorDiedError(text, actor_id=actor, reason=reason)
         return outcome.error(encode_exception(error, where=label))
 
@@ -201,7 +210,7 @@ class TurnRunner:
     # -- A turn ----------------------------------------------------------------------------------
 
     def run(self, turn: Turn) -> None:
-        executor, call, key = self._executor, turn.call, turn.key
+        call, key = turn.call, turn.key
         if not turn.was_active:
             sending_key.set(key.packed)  # Each activation has its own context.
             current_activation.set(turn.activation)
@@ -210,7 +219,7 @@ class TurnRunner:
             self._session.tasks.next_number,
             self._context.main_thread,
         )
-        if executor.hub.loop is not None:
+        if self._hub.loop is not None:
             turn.running.task = asyncio.current_task()
             current_task.local.set(turn.running)
         # A call that is no repeat, and that no retry will repeat, needs none of _admit().
@@ -221,7 +230,7 @@ class TurnRunner:
             encoded = self._execute(turn)
             if turn.end is not None or encoded is None:
                 self._shut_down(turn, is_undone=encoded is None and not turn.deletes)
-            if executor.hub.is_closed or self._context.exiting is not None:
+            if self._hub.is_closed or self._context.exiting is not None:
                 return  # The end of the worker has cancelled the turn.
             # Nothing waits from here to _finish(), so a checkpoint has all of it or none.
             if call.items is not None and self._may_run_again(turn, encoded):
@@ -234,11 +243,11 @@ class TurnRunner:
             if turn.is_deduplicated:
                 self._deduplicator.record(call, turn.replies, self._commits.completed + 1)
         self._finish(turn)
-        executor.on_finished(key, turn)
+        self._queue.on_finished(key, turn)
 
     def _admit(self, turn: Turn) -> bool:
         """Return False, with the replies, for a call that has already run or that must not."""
-        call, deduplicator, executor = turn.call, self._deduplicator, self._executor
+        call, deduplicator = turn.call, self._deduplicator
         if turn.local is not None:
             turn.is_open = turn.local.is_open
             if call.returns == STREAMING and not turn.local.has_caller:
@@ -249,28 +258,21 @@ class TurnRunner:
                 self._fail(turn, refusal)
                 return False
         if turn.call_id in self._parts.attempts.earlier:
-            attempts = executor.hooks.attempts_of(turn)
+            attempts = self._hooks.attempts_of(turn)
             if (poison := attempts.begin(call)) is not None:
-                self._fail(turn, self.make_error(poison, executor.methods.class_name))
+                self._fail(turn, self.make_error(poison, self._methods.class_name))
                 return False
-            executor.open_calls.add_record(turn, attempts.running.snapshot())
-            executor.random.repeat(turn, is_loaded=False)
+            self._open_calls.add_record(turn, attempts.running.snapshot())
+            self._random.repeat(turn, is_loaded=False)
         if (earlier := deduplicator.admit(call)) is not None:
             turn.replies += earlier
             return False
         turn.is_deduplicated = deduplicator.is_holding
-        if executor.pauses.suspects.is_watching:
+        if self._blame.suspects.is_watching:
             self._commits.add()  # A checkpoint lists the call before it waits.
         if turn.was_active:
-            self.on_loaded(turn)
+            self._activations.on_loaded(turn)
         return True
-
-    def on_loaded(self, turn: Turn) -> None:
-        """Prepare a turn whose key is in memory, just before its method runs."""
-        if turn.attempts is not None:
-            self._executor.random.repeat(turn, is_loaded=True)
-        if turn.call.items is not None:
-            turn.call.items.note_state(partial(self._executor.activations.encode, turn.key))
 
     def _may_run_again(self, turn: Turn, encoded: EncodedState | None) -> bool:
         items, effects = turn.call.items, turn.effects
@@ -280,9 +282,8 @@ class TurnRunner:
 
     def _execute(self, turn: Turn) -> EncodedState | None:
         """Run the method. Return the new state, or None if the turn must be undone."""
-        executor = self._executor
         while True:
-            self._calls.execute(executor.methods, turn.call, turn.running)
+            self._calls.execute(self._methods, turn.call, turn.running)
             if not (turn.has_crashed and self._prepare_retry(turn)):
                 break
         turn.may_park = False
@@ -295,26 +296,26 @@ class TurnRunner:
         if turn.has_crashed or turn.is_killed or turn.deletes or turn.key.transient is None:
             return None
         try:
-            return executor.activations.encode(turn.key)
+            return self._activations.encode(turn.key)
         except errors.SerializationError as error:
             self._fail(turn, self.make_error(error, turn.running.name))
             return None
 
     def _prepare_retry(self, turn: Turn) -> bool:
-        executor, attempts = self._executor, self._executor.hooks.attempts_of(turn)
+        attempts = self._hooks.attempts_of(turn)
         failures = attempts.running.failures
-        if turn.is_killed or failures == executor.methods.retries_of(turn.target):
+        if turn.is_killed or failures == self._methods.retries_of(turn.target):
             return False
         self._shut_down(turn, is_undone=True)
         self._apply(turn, None)
         # The next attempt has the same positions.
-        executor.hooks.idempotent_calls.idempotency_keys.suspend()
+        self._hooks.idempotent_calls.idempotency_keys.suspend()
         turn.own_effects().thread_calls = None
-        policy = executor.instance.spec.restart_policy
+        policy = self._methods.spec.restart_policy
         assert policy is not None, "only a policy's exceptions crash a key"
         backoff_s = min(policy.backoff_max_s, policy.backoff_min_s * 2 ** min(failures, 30))
         try:
-            executor.fibers.park(bool, _now() + backoff_s)
+            self._fibers.park(bool, _now() + backoff_s)
         except asyncio.CancelledError:
             return False
         attempts.running.rewind()
@@ -322,8 +323,8 @@ class TurnRunner:
         # A running task can't change its context, so only the next activation gets a new one.
         turn.activation = turn.key.activation = Activation(turn.activation.variables)
         current_activation.set(turn.activation)
-        turn.found, turn.was_active = executor.random.enter(turn.activation), False
-        executor.random.repeat(turn, is_loaded=False)
+        turn.found, turn.was_active = self._random.enter(turn.activation), False
+        self._random.repeat(turn, is_loaded=False)
         turn.replies.clear()
         turn.call.members = [*turn.members] if turn.call.returns == BATCHED else None
         return True
@@ -334,47 +335,47 @@ class TurnRunner:
         turn.activation.is_undone |= is_undone
         turn.is_journaled, turn.may_park = False, not turn.is_killed
         token = current_activation.set(None)  # The hook may send calls even after a kill.
-        self._executor.activations.shut_down(turn.key, self._executor.fibers.drive)
+        self._activations.shut_down(turn.key, self._fibers.drive)
         current_activation.reset(token)
         turn.is_journaled, turn.may_park = True, False
 
     def _apply(self, turn: Turn, encoded: EncodedState | None) -> None:
         """Write the rows of a turn, or undo it if it has no new state."""
-        executor, key, effects = self._executor, turn.key, turn.effects
+        key, effects = turn.key, turn.effects
         if encoded is not None:
             if effects is not None and effects.timers:
-                executor.timers.commit(key, effects.timers)
-            executor.activations.save(key, encoded)
-            executor.random.save(turn)
+                self._timers.commit(key, effects.timers)
+            self._activations.save(key, encoded)
+            self._random.save(turn)
             if turn.end is None:
                 return
         else:
             self.undo(turn)
             if effects is not None:
-                executor.timers.roll_back(key, effects.timers)
+                self._timers.roll_back(key, effects.timers)
                 effects.timers.clear()
         if turn.deletes:
-            executor.activations.delete(key)
-        executor.activations.unload(key)
+            self._activations.delete(key)
+        self._activations.unload(key)
         if turn.end is not None and turn.end != RESTARTS:
-            executor.notify_watches(key.packed, *turn.end)
+            self._notify_watches(key.packed, *turn.end)
 
     def undo(self, turn: Turn) -> None:
         """Keep a turn that will not commit, and the tasks of its key, from sending anything."""
         turn.activation.is_undone = True
-        turn.activation.cancel_tasks(self._executor.store.instance_class, turn.key.value)
+        turn.activation.cancel_tasks(self._store.instance_class, turn.key.value)
         if (effects := turn.effects) is not None:
-            self._executor.hooks.cancel_held(effects, [*effects.held], "its sender was undone")
+            self._hooks.cancel_held(effects, [*effects.held], "its sender was undone")
 
     def _finish(self, turn: Turn) -> None:
         """Hand a turn's replies and calls to the next checkpoint."""
-        executor, effects, replies = self._executor, turn.effects, turn.replies
-        self.in_thread.pop(turn, None)
+        effects, replies = turn.effects, turn.replies
+        self._blame.in_thread.pop(turn, None)
         if turn.is_open or turn.record_count:
-            executor.open_calls.close(turn)
+            self._open_calls.close(turn)
         if turn.local is None or turn.local.has_caller:
             for each in turn.members:
-                executor.open_calls.finish(each.client, each.number)
+                self._open_calls.finish(each.client, each.number)
                 if each.client == self._session.process:
                     self._note_answered(each.number)
         else:
@@ -385,15 +386,15 @@ class TurnRunner:
             return
         for target, number in effects.numbers:
             self._parts.outgoing.on_sent(target, number)
-        idempotency_keys = executor.hooks.idempotent_calls.idempotency_keys
+        idempotency_keys = self._hooks.idempotent_calls.idempotency_keys
         if effects.thread_calls is not None:
             idempotency_keys.resume(effects.thread_calls.idempotency_keys.suspend())
         idempotency_keys.end()
-        self._commits.add(replies, executor.hooks.take_outbox(effects))
+        self._commits.add(replies, self._hooks.take_outbox(effects))
         turn.effects = None
 
     def _note_answered(self, number: int) -> None:
-        pending = self._executor.timers.own_route.pending
+        pending = self._timers.own_route.pending
         if len(self.answered) > 2 * len(pending) + _ANSWERED_MIN:
             self.answered &= pending.keys()
         self.answered.add(number)
@@ -407,7 +408,7 @@ class TurnRunner:
                     if is_timer
                     else "has failed in a call of its last run"
                 )
-                label = self._executor.activations.label(turn.key.packed)
+                label = self._store.label(turn.key.packed)
                 print(f"{label} {what}: {decode_exception(result[1:])}", file=sys.stderr)
                 if is_timer:
-                    self._executor.timers.retry(turn)
+                    self._timers.retry(turn)

@@ -9,25 +9,28 @@ import sys
 import time
 from collections.abc import Callable, Collection, Container, Iterator
 from threading import get_ident
-from typing import TYPE_CHECKING
 
 from greenlet import getcurrent
 
 from zray import errors
-from zray.client.task_context import Execution
 from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import KILL_KEY, WATCH_KEY, key_of, name_of
 from zray.session.reference_counter import RefKey
 
 from ..actor_call import ActorCall
-from .interleaving import HELD_UP_S_MAX, Interleaving, Mode
-from .timers import KeyTimer
+from ..methods.deadlocks import Deadlocks
+from ..methods.dispatcher import Dispatcher
+from ..methods.instance import Instance
+from .blame import Blame
+from .fibers import Fibers
+from .interleaving import HELD_UP_S_MAX, Mode
+from .run_queue import RunQueue
+from .shard_store import ShardStore
+from .timers import KeyTimer, KeyTimers
 from .turn import Turn
-from .turn_hooks import not_sent
+from .turn_hooks import TurnHooks, not_sent
+from .turn_runner import TurnRunner
 from .wait_graph import Wait, deadlocked_keys
-
-if TYPE_CHECKING:
-    from .shard_executor import ShardExecutor
 
 _CHECK_S = 0.25
 """The interval at which the I/O thread looks for what an exclusive wait holds up."""
@@ -36,11 +39,26 @@ _CHECK_S = 0.25
 class TurnWaits:
     """The Turns (zray/client/hooks.py) of a shard's keys."""
 
-    def __init__(self, executor: ShardExecutor, option: bool | None) -> None:
-        self._executor, self._fibers = executor, executor.fibers
-        self._runtime, self._thread = executor.context.runtime, executor.context.main_thread
-        self._session = self._runtime.session
-        self.interleaving = Interleaving[Turn](option)
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        deadlocks: Deadlocks,
+        instance: Instance,
+        store: ShardStore,
+        queue: RunQueue,
+        fibers: Fibers,
+        blame: Blame,
+        timers: KeyTimers,
+        hooks: TurnHooks,
+        runner: TurnRunner,
+    ) -> None:
+        self._dispatcher, self._deadlocks, self._instance = dispatcher, deadlocks, instance
+        self._store, self._queue, self._fibers = store, queue, fibers
+        self._blame, self._timers, self._hooks = blame, timers, hooks
+        self._runner = runner
+        self._context, self._hub = dispatcher.context, fibers.hub
+        self._runtime, self._thread = self._context.runtime, self._context.main_thread
+        self._session, self.interleaving = self._runtime.session, queue.interleaving
         self.blocked: Turn | None = None
         """The turn that blocks the shard's thread in a wait."""
         self._is_hub_needed = self._is_checking = False
@@ -51,7 +69,7 @@ class TurnWaits:
 
     def before_await(self, ref_keys: Collection[RefKey]) -> None:
         if self.blocked is None or get_ident() != self._thread:
-            self._executor.hooks.release_now(ref_keys)
+            self._hooks.release_now(ref_keys)
 
     def suspend(
         self,
@@ -64,7 +82,7 @@ class TurnWaits:
         if turn is None or not turn.may_park or getcurrent() is not self._fibers.running:
             self.before_await(ref_keys)
             return False
-        self._executor.hooks.release(turn, ref_keys)
+        self._hooks.release(turn, ref_keys)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         mode = Mode.OPEN if turn.is_at_yield else self._begin(turn, ref_keys)
         try:
@@ -76,7 +94,7 @@ class TurnWaits:
             if mode is not Mode.OPEN:
                 with self._runtime.lock:
                     self.interleaving.end(turn)
-                self._executor.on_wait_ended()
+                self._queue.on_wait_ended()
         if turn.is_killed:
             raise turn.running.exit_request or SystemExit()
         return True
@@ -93,7 +111,7 @@ class TurnWaits:
             )
         if mode is Mode.OPEN:
             return mode
-        self._executor.hurry(own)
+        self._queue.hurry(own)
         if not self._is_checking:
             self._check_later()
         # The I/O thread would miss the short waits of a polling loop.
@@ -121,10 +139,9 @@ class TurnWaits:
         needs_all: bool,
     ) -> None:
         """Wait as an ordinary actor does, so that a signal handler raises in the method."""
-        executor = self._executor
-        executor.hooks.commit_now(turn)
+        self._hooks.commit_now(turn)
         self.blocked, self._is_hub_needed, turn.may_park = turn, False, False
-        executor.runner.blame(None)
+        self._blame.record(None)
         try:
             self._runtime.receiver.wait_until(
                 lambda: self._is_hub_needed or is_ready(),
@@ -135,7 +152,7 @@ class TurnWaits:
             )
         finally:
             self.blocked, turn.may_park = None, True
-            executor.runner.blame(turn)
+            self._blame.record(turn)
 
     def _park(
         self,
@@ -176,7 +193,7 @@ class TurnWaits:
             self._runtime.connection.wake_waiters()
 
     def _open_if_due(self) -> bool:
-        executor, waits = self._executor, self.interleaving.waits.copy()
+        waits = self.interleaving.waits.copy()
         holds_up_others = self._has_other_work({turn.key.packed for turn in waits})
         with self._runtime.lock:
             turn = self.interleaving.check(time.monotonic(), holds_up_others=holds_up_others)
@@ -190,26 +207,24 @@ class TurnWaits:
                 " KeyedActors to allow that at once, or interleave=False to forbid it",
                 file=sys.stderr,
             )
-        executor.hub.soon(executor.on_wait_ended)
+        self._hub.soon(self._queue.on_wait_ended)
         return True
 
     def _unrouted(self) -> list[ActorCall]:
         """Return the calls that have not reached the mailboxes of their keys."""
-        executor = self._executor
-        return [*executor.instance.mailbox.inbox.copy(), *executor.context.queue.calls()]
+        return [*self._instance.mailbox.inbox.copy(), *self._context.queue.calls()]
 
     def _has_other_work(self, waiting: Container[bytes]) -> bool:
         """Return whether any but these keys have something to do."""
-        executor = self._executor
-        keys = [*executor.ready.copy(), *self._fibers.gated.copy()]
-        keys += (turn.key for turn in executor.turns.copy())
-        if executor.hub.loop is not None:
-            active = executor.activations.keys.copy().values()
+        keys = [*self._queue.ready.copy(), *self._fibers.gated.copy()]
+        keys += (turn.key for turn in self._queue.turns.copy())
+        if self._hub.loop is not None:
+            active = self._queue.keys.copy().values()
             keys += (key for key in active if key.activation and key.activation.tasks)
         return (
             any(key.packed not in waiting for key in keys)
             or any(each.target.key not in waiting for each in self._unrouted())
-            or executor.timers.is_due()
+            or self._timers.is_due()
         )
 
     # -- For probes and the state API (any thread) -----------------------------------------------
@@ -219,21 +234,13 @@ class TurnWaits:
         may_open = self.blocked is not None and self.interleaving.option is None
         return None if may_open else self._fibers.turn
 
-    def parked_for(self, running: Execution) -> Collection[RefKey] | None:
-        """Return the objects that a parked turn needs, or None if it is not parked."""
-        key = self._executor.activations.keys.get(running.info.key or b"")
-        fiber = key and key.turn and key.turn.fiber
-        if (parked := None if fiber is None else self._fibers.parked.get(fiber)) is None:
-            return None
-        return parked.ref_keys if parked.is_strict else ()
-
     # -- Deadlocks within the shard --------------------------------------------------------------
 
     def check_await(self, ref_key: RefKey) -> None:
         self._check_cycle((ref_key,), None, 0)
         number = task_number_of(ref_key) if type(ref_key) is int else 0
-        own = self._executor.timers.own_route.pending.get(number)
-        if own and own.returns >= 0 and self._executor.hub.loop is None and self._fibers.turn:
+        own = self._timers.own_route.pending.get(number)
+        if own and own.returns >= 0 and self._hub.loop is None and self._fibers.turn:
             self._runtime.waiter.await_keys([ref_key], None)  # The method's own loop would block.
 
     def check_wait(
@@ -242,7 +249,7 @@ class TurnWaits:
         spare = 0 if needed is None else len(ref_keys) - needed
         calls, turn = self._check_cycle(ref_keys, timeout_s, spare), self._fibers.turn
         if self.interleaving.option is False and turn is not None and len(calls) > spare:
-            label = self._executor.activations.label(next(iter(calls.values())))
+            label = self._store.label(next(iter(calls.values())))
             self._give_up(turn, calls)
             raise errors.DeadlockError(
                 f"deadlock in {turn.running.name}: it waits for {label} of its own shard, which"
@@ -255,7 +262,7 @@ class TurnWaits:
     ) -> dict[int, bytes]:
         """Raise if a wait closes a cycle. Otherwise return its unfinished calls to this shard."""
         turn = self._fibers.turn
-        self._executor.deadlocks.watch()
+        self._deadlocks.watch()
         if turn is None or get_ident() != self._thread:
             return {}
         with self._runtime.lock:
@@ -271,9 +278,9 @@ class TurnWaits:
         cycle = deadlocked_keys(turn.key.packed, self._waits_of)
         closing = [number for number, key in calls.items() if key in cycle]
         # A call that has started will take effect, so a probe fails another one of the cycle.
-        if not cycle or any(self._executor.turn_of((self._session.process, n)) for n in closing):
-            return {n: key for n, key in calls.items() if n not in self._executor.runner.answered}
-        labels = " waits for ".join(map(self._executor.activations.label, (*cycle, cycle[0])))
+        if not cycle or any(self._queue.turn_of((self._session.process, n)) for n in closing):
+            return {n: key for n, key in calls.items() if n not in self._runner.answered}
+        labels = " waits for ".join(map(self._store.label, (*cycle, cycle[0])))
         text = (
             f"deadlock in {turn.running.name}: {labels}, and a key runs one call at a time. Pass"
             " the needed values as arguments, or do not wait for one of these calls"
@@ -289,7 +296,7 @@ class TurnWaits:
         effects, session = turn.own_effects(), self._session
         del effects.waits[self._fibers.running]
         own = [number for _target, number in effects.numbers if number in numbers]
-        self._executor.hooks.cancel_held(effects, numbers, "of a deadlock")
+        self._hooks.cancel_held(effects, numbers, "of a deadlock")
         error = not_sent("of a deadlock")
         for number in own:  # An earlier wait may have released them.
             with self._runtime.lock:
@@ -300,12 +307,12 @@ class TurnWaits:
                     continue
                 session.actors.fail(route, number, error)
                 session.after_arrival()
-            self._executor.dispatcher.cancel(session.process, number, False)
+            self._dispatcher.cancel(session.process, number, False)
 
     def _calls_to_keys(
         self, turn: Turn, ref_keys: Collection[RefKey]
     ) -> Iterator[tuple[int, bytes]]:
-        pending = self._executor.timers.own_route.pending
+        pending = self._timers.own_route.pending
         for each in ref_keys:
             number = task_number_of(each) if type(each) is int else 0
             timer = self._session.timers.get(number)
@@ -318,12 +325,12 @@ class TurnWaits:
 
     def _waits_of(self, packed: bytes) -> Iterator[Wait]:
         """Yield a key's waits, without the calls that have run and whose replies are in flight."""
-        key = self._executor.activations.keys.get(packed)
+        key = self._queue.keys.get(packed)
         if key is None or key.turn is None or key.turn.effects is None:
             return
         pending, answered = (
-            self._executor.timers.own_route.pending,
-            self._executor.runner.answered,
+            self._timers.own_route.pending,
+            self._runner.answered,
         )
         for calls, spare in key.turn.effects.waits.values():
             unfinished = {

@@ -71,7 +71,7 @@ class CrashHandler:
         if not self.is_crash(error) or call.target.name.startswith("__zray_"):
             return False
         recovery = instance.recovery
-        if recovery is not None and recovery.log.pins.is_replaying:
+        if recovery is not None and recovery.is_replaying:
             self.replay_error = error
             return False
         calls = members_of(call)
@@ -109,8 +109,8 @@ class CrashHandler:
             if calls:
                 self._record_event(calls[0], label)
             context.crash(1)
-        elif instance.executor is not None:
-            instance.executor.abandon(instance)
+        elif instance.runner is not None:
+            instance.runner.abandon(instance)
 
     def _record_event(self, call: ActorCall, label: str) -> None:
         """Record the failed call now, because its executor does not get control back."""

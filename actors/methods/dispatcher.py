@@ -1,7 +1,7 @@
 """The I/O layer of the mailboxes: it delivers calls to them and carries out their decisions.
 
-A serial actor's calls run here, in the thread that dequeued them. A threaded or async actor has an
-Executor, which gets each call from take(). `Instance.lock` guards the mailbox, and is never held
+A serial actor's calls run here, in the thread that dequeued them. A threaded or async actor has a
+Runner, which gets each call from take(). `Instance.lock` guards the mailbox, and is never held
 while a method runs. The path of every call uses acquire(), which is cheaper than `with`.
 """
 
@@ -25,8 +25,6 @@ from zray.serialization.exceptions import encode_exception
 from .. import current_task
 from ..actor_call import ActorCall, Delivery
 from ..kept_calls import ANSWERED
-from ..recovery.cancellation import Cancellations
-from ..recovery.context_switch import ContextSwitcher
 from ..telemetry.events import CoalescedSpan
 from .batches import BATCHED, members_of
 from .call_executor import CallExecutor
@@ -62,9 +60,6 @@ class Dispatcher:
         context.streams.blocked_since = self._blocked_since
         self._unfinished_kept: deque[tuple[Instance, ActorCall]] = deque()
         """The duplicates from a keeper whose originals wait or run in a concurrent actor."""
-        self.cancellations = Cancellations(context.runtime, incarnations.current)
-        self.switcher: ContextSwitcher | None = None
-        """Set in a shared worker whose actors have journals."""
         self.on_new_caller: Callable[[bytes, bytes], None] = lambda _client, _owner: None
         """DeadCallers.watch()."""
 
@@ -114,10 +109,10 @@ class Dispatcher:
 
     def dispatch(self, instance: Instance, span: CoalescedSpan | None = None) -> None:
         """Start the calls that can start. `span` is the calling thread's span, if it has one."""
-        if instance.executor is None:
+        if instance.runner is None:
             self._run_serial(instance, span)
         else:
-            instance.executor.dispatch(instance)
+            instance.runner.dispatch(instance)
         if instance.mailbox.timer is not None:
             with instance.lock:
                 timer, instance.mailbox.timer = instance.mailbox.timer, None
@@ -148,10 +143,10 @@ class Dispatcher:
                 current_task.local.set(running)
             while taken is not None:
                 if recovery is not None:
-                    if self.switcher is not None or type(taken) is not ActorCall:
+                    if recovery.shares_worker or type(taken) is not ActorCall:
                         self.run_journaled(instance, taken, span)
                     else:  # Inlines run_journaled().
-                        recovery.executor.run(taken, span)
+                        recovery.run(taken, span)
                         if instance.code_changes.next is not None:
                             recovery.end_for_reload()
                 elif isinstance(taken, ActorCall):
@@ -200,24 +195,23 @@ class Dispatcher:
     def run_journaled(
         self, instance: Instance, taken: ActorCall | Skip, span: CoalescedSpan | None
     ) -> None:
-        switcher, recovery = self.switcher, instance.recovery
+        recovery = instance.recovery
         assert recovery is not None
-        if switcher is not None:
-            switcher.activate(recovery)
+        is_switched = recovery.activate()
         try:
             if instance.mailbox.is_closed:
                 return  # A kill has arrived while another actor was active.
             if isinstance(taken, ActorCall):
-                recovery.executor.run(taken, span)
+                recovery.run(taken, span)
             else:
                 self._skip(instance, taken)
             if instance.code_changes.next is not None:
                 recovery.end_for_reload()
         finally:
-            if switcher is not None:
-                switcher.deactivate()
+            if is_switched:
+                recovery.deactivate()
 
-    # -- For executors (any thread) --------------------------------------------------------------
+    # -- For runners (any thread) ----------------------------------------------------------------
 
     def take(
         self, instance: Instance, group: Group | None, finished: ActorCall | None = None
@@ -295,14 +289,12 @@ class Dispatcher:
             start_thread(Thread(target=run, name="zray-barrier", daemon=True))
             return
         if skip.reason is Reason.DUPLICATE:
-            if recovery is not None:
-                recovery.executor.skip(call, cancelled=False)
-            if recovery is None or not recovery.executor.resend(call):
+            if recovery is None or not recovery.skip_duplicate(call):
                 self._answer_duplicate(instance, call)
             return
         self.answer_skip(skip)
         if recovery is not None:
-            recovery.executor.skip(call, cancelled=True)
+            recovery.skip_cancelled(call)
 
     def answer_skip(self, skip: Skip) -> None:
         """Reply to a call that was cancelled or has expired, unless its caller knows that."""
@@ -334,7 +326,7 @@ class Dispatcher:
         is_local = client not in self._reply_cache.running
         if is_local and number <= instance.handed_over.get(client, 0):
             self.calls.reply_all(call, lost("an upgrade has overtaken the result"))
-        elif is_local and recovery and number <= recovery.parts.replies.expired.get(client, -1):
+        elif is_local and recovery and recovery.has_expired(call):
             self.calls.reply_all(call, lost("its caller has not asked for the result in time"))
         for each, result in self._reply_cache.replies_for_duplicate(
             client, number, call.returns, lost=lost
@@ -342,7 +334,7 @@ class Dispatcher:
             if recovery is None:
                 outbound.reply(client, each, result, True)
             else:  # The answer must not overtake the call's own reply, which may be withheld.
-                recovery.commits.answer([(client, each, result, True)])
+                recovery.answer((client, each, result, True))
         if call.returns == STREAMING:
             outbound.consumed(client, number, -1)
 
@@ -360,7 +352,7 @@ class Dispatcher:
         elif recovery is None:
             context.outbound.reply(call.client, call.number, ANSWERED, False)
         else:
-            recovery.commits.answer([(call.client, call.number, ANSWERED, False)])
+            recovery.answer((call.client, call.number, ANSWERED, False))
 
     def _recheck_kept(self) -> None:
         for _ in range(len(self._unfinished_kept)):
@@ -403,8 +395,7 @@ class Dispatcher:
         queued = context.queue.find_call(client, number)
         for instance in list(self._incarnations.current.values()):
             with instance.lock:
-                shard = instance.shard
-                mailbox = instance.mailbox if shard is None else shard.mailbox_of(client, number)
+                mailbox = instance.executor.mailbox_of(instance, client, number)
                 call = mailbox.cancel(client, number)
                 if call is None:
                     continue
@@ -418,7 +409,7 @@ class Dispatcher:
                 if instance.recovery is None:
                     current_task.cancel_children(context.runtime, execution.children_to_cancel)
                 else:
-                    self.cancellations.cancel_children(execution.children_to_cancel)
+                    instance.recovery.cancel_children(execution.children_to_cancel)
             if call.returns == STREAMING:
                 context.runtime.connection.wake_waiters()  # It may be waiting for its consumer.
             return
@@ -442,14 +433,11 @@ class Dispatcher:
         """Return the arrival time of the oldest call that waits for the slot of a running one."""
         if (instance := self._incarnations.current.get(call.actor)) is None:
             return None
-        shard = instance.shard
         with instance.lock:
-            mailbox = (
-                instance.mailbox if shard is None else shard.mailbox_of(call.client, call.number)
-            )
+            mailbox = instance.executor.mailbox_of(instance, call.client, call.number)
             calls = mailbox.waiting_behind(call)
         # The thread that would deliver them is the stream's.
-        if shard is None and mailbox.is_serial:
+        if instance.runner is None:
             calls += [each for each in self.context.queue.calls() if each.actor == call.actor]
         return min(
             (each.since for each in calls if each.since and not each.is_answered), default=None
@@ -459,7 +447,5 @@ class Dispatcher:
         """Return the calls that have arrived and have not started (any thread)."""
         calls = self._incarnations.waiting()
         for instance in list(self._incarnations.current.values()):
-            with instance.lock:
-                calls += instance.shard.waiting() if instance.shard is not None else ()
-                calls += instance.mailbox.waiting()
+            calls += instance.executor.queued(instance)
         return calls + self.context.queue.calls()

@@ -40,14 +40,14 @@ from .. import current_task
 from ..actor_call import ActorCall
 from ..work_queue import group_of
 from .background_work import Construction
+from .call_journal import CallJournal
 from .code_changes import CodeChanges
+from .executor import Executor
 from .mailbox import Callers, Mailbox
 from .serial_loop import SerialLoop
 from .versions import ClassVersion
 
 if TYPE_CHECKING:
-    from ..keyed.shard_executor import ShardExecutor
-    from ..recovery.recovery import Recovery
     from .crashes import CrashHandler
 
 _PRINTED_NAME_LEN_MAX = knobs.counts(100)
@@ -68,7 +68,7 @@ METHOD_CACHE_MAX = knobs.rebuilds(1024, tiny=2)
 """The size of the method cache. It is bounded because each call may have its own name."""
 
 
-class Executor(Protocol):
+class Runner(Protocol):
     """Runs the calls of actors whose methods may run concurrently."""
 
     def dispatch(self, instance: Instance) -> None:
@@ -140,8 +140,8 @@ class Instance:
         "make_loop",
         "methods",
         "recovery",
+        "runner",
         "running",
-        "shard",
         "slots",
         "spec",
         "start_numbers",
@@ -156,6 +156,7 @@ class Instance:
         self,
         start: ActorStart,
         callers: Callers,
+        executor: Executor,
         system_methods: Mapping[str, Callable[..., Any]] = {},
     ) -> None:
         self.actor = start.actor
@@ -187,20 +188,19 @@ class Instance:
         """The coroutine of an async __init__, which the loop runs before any call."""
         self.error: bytes | None = None
         """The outcome of every call, if __init__ has failed."""
-        self.recovery: Recovery | None = None
+        self.recovery: CallJournal | None = None
         """Set if the actor has a journal."""
         self.crashes: CrashHandler | None = None
         """Set if its restart_policy lists exceptions."""
-        self.executor: Executor | None = None
-        """The executor of its methods, or None if they run in the dequeuing thread."""
+        self.executor = executor
+        self.runner: Runner | None = None
+        """The threads or loops of its methods, or None if they run in the dequeuing thread."""
         self.loop: SerialLoop | None = None
         """The event loop of a serial actor whose class has async methods."""
         self.variables: dict[ContextVar[Any], Any] = {}
         """The context variables from its creation, with which an async actor's calls begin."""
         self.make_loop: Callable[[Instance], SerialLoop] | None = None
         """Creates that loop. It is None unless the actor has recovery="state"."""
-        self.shard: ShardExecutor | None = None
-        """The executor of a shard, whose keys have their own mailboxes."""
         self.methods: dict[MethodField, Method] = {}
         self.slots: dict[bytes, int] = {}
         """Each caller's slot in the record of started calls."""

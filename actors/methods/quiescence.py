@@ -41,19 +41,16 @@ from .background_work import (
 from .concurrency_groups import GroupLoops
 from .consumers import Work, find_consumers
 from .event_loop import EventLoop
-from .handover import SavedState, codec_of, save_state
+from .executor import NotQuiescentError
 from .instance import Instance
 from .references import global_objects
 from .resources import CONTAINERS, PRIMITIVES, SavedPrimitive, has_ended, held_by_loop, is_resource
+from .saved_state import SavedState, codec_of, save_state
 from .unfinished_work import OPEN_ENDED_S, POLL_S, some_of, unfinished_tasks, warn_of_cancelled
 
 _STOP_S = 1.0
 """The time that cancelled tasks and signalled threads get to end."""
 _START_ADVICE = "Start such work in __zray_start__, and stop it in __ray_shutdown__"
-
-
-class NotUpgradableError(Exception):
-    """The upgrade has been refused, and the actor is unchanged."""
 
 
 class Quiescence:
@@ -64,18 +61,15 @@ class Quiescence:
         self._value = instance.value
         self._dropped: set[Work] = set()
         """The tasks that were cancelled although they may have had an item in progress."""
-        self.failure = ""
-        """Set if the actor has stopped, but only the state of the trial could be saved."""
 
-    def run(self) -> SavedState:
-        """Return the state of the stopped actor, or raise NotUpgradableError."""
-        self._await_calls()
+    def stop_and_save(self) -> SavedState:
+        """Take the steps after await_calls() and return the state, or raise NotQuiescentError."""
         construction, hook = self._instance.construction, self._shutdown_hook()
         if construction is None and not has_start_hook(self._value):
             self._await_work()
             return self._save_while_running(is_restarted=False)[0]
         if hook is None and self._context.shared and (threads := self._threads()):
-            raise NotUpgradableError(
+            raise NotQuiescentError(
                 f"its {describe(threads[0])} would go on in the shared worker. {_START_ADVICE}"
             )
         self._await_items()
@@ -91,11 +85,11 @@ class Quiescence:
         try:
             return self._save(self._substitutes(is_restarted=True) | substitutes)
         except errors.ZrayError as error:
-            self.failure = (
+            failure = (
                 f"its state can't be saved after its background work has stopped: {error}. The old"
                 " class goes on with the state from just before that stop"
             )
-            return trial
+            return trial._replace(failure=failure)
 
     # -- Waiting ---------------------------------------------------------------------------------
 
@@ -103,13 +97,14 @@ class Quiescence:
         until = time.monotonic() + timeout_s
         while not is_done():
             if self._instance.ended:
-                raise NotUpgradableError("it has ended")
+                raise NotQuiescentError("it has ended")
             if time.monotonic() >= until:
                 return False
             time.sleep(POLL_S)
         return True
 
-    def _await_calls(self) -> None:
+    def await_calls(self) -> None:
+        """Take step 1 for the calls, or raise NotQuiescentError."""
         instance, mailbox = self._instance, self._instance.mailbox
         left = -1
 
@@ -121,7 +116,7 @@ class Quiescence:
             if not self._wait(has_advanced, self._timeout_s):
                 counts = Counter(call.target.name for call in instance.running_calls())
                 names = some_of([name for name, _count in counts.most_common()])
-                raise NotUpgradableError(
+                raise NotQuiescentError(
                     f"its running calls ({names}) have not finished within {self._timeout_s:g} s."
                     " If they only take longer, raise drain_timeout. If one is a receive loop or an"
                     " open stream, or waits for a later call, end it or zray.cancel() it, upgrade,"
@@ -130,7 +125,7 @@ class Quiescence:
             with instance.lock:
                 left = mailbox.settle()
         if instance.ended:
-            raise NotUpgradableError("it has ended")
+            raise NotQuiescentError("it has ended")
 
     def _await_work(self) -> None:
         until, running = time.monotonic() + self._timeout_s, list[str]()
@@ -142,7 +137,7 @@ class Quiescence:
 
         if not self._wait(is_idle, self._timeout_s):
             names = some_of(running)
-            raise NotUpgradableError(
+            raise NotQuiescentError(
                 f"a method has started background work ({names}) that has not ended within"
                 f" {self._timeout_s:g} s, and nothing would start it again. Stop it with a call"
                 f" first, or raise drain_timeout. {_START_ADVICE}"
@@ -169,7 +164,7 @@ class Quiescence:
     # -- Background work -------------------------------------------------------------------------
 
     def _loops(self) -> list[EventLoop]:
-        executor = self._instance.executor
+        executor = self._instance.runner
         if isinstance(executor, GroupLoops):
             return [executor.default, *executor.loops()]
         return [executor] if isinstance(executor, EventLoop) else []
@@ -326,7 +321,7 @@ class Quiescence:
             elif is_restarted or has_ended(each):
                 substitutes[name] = type(each)() if type(each) in CONTAINERS else None
             else:
-                raise NotUpgradableError(
+                raise NotQuiescentError(
                     f"a method has put a {type(each).__name__} into its attribute {name!r}, and"
                     " nothing would create that again. Close it with a call first, and set the"
                     " attribute to None. Create such an attribute in __zray_start__"
@@ -346,13 +341,13 @@ class Quiescence:
             try:
                 substitutes = self._substitutes(is_restarted=is_restarted)
                 saved = self._save(substitutes)
-            except NotUpgradableError:
+            except NotQuiescentError:
                 raise
             except Exception as error:  # It may come from the user's __getstate__.
                 if "during iteration" not in str(error) or time.monotonic() >= until:
                     text = str(error) if isinstance(error, errors.ZrayError) else one_line(error)
                     reason = f"its state can't be saved: {text}{self._culprit(substitutes)}"
-                    raise NotUpgradableError(reason) from None
+                    raise NotQuiescentError(reason) from None
                 time.sleep(POLL_S)
                 continue
             self._warn_of_dropped(substitutes)

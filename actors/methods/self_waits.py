@@ -13,23 +13,22 @@ the method awaits that task. An await that a timeout or a cancellation may end i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from threading import get_ident
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from zray import errors
-from zray.client.task_context import Execution
+from zray.client.task_context import Execution, ExecutionInfo
 from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import MethodField, group_of
 from zray.session.reference_counter import RefKey
 
 from .. import current_task
 from .awaited_calls import AwaitedObjects
+from .deadlocks import Deadlocks
+from .dispatcher import Dispatcher
 from .event_loop import EventLoop
 from .instance import Instance
-
-if TYPE_CHECKING:
-    from .actor_executor import ActorExecutor
 
 
 class _Waiter(NamedTuple):
@@ -42,8 +41,16 @@ class _Waiter(NamedTuple):
 class SelfWaits:
     """Checks the waits of one worker's actors."""
 
-    def __init__(self, actors: ActorExecutor) -> None:
-        self._actors, self._session = actors, actors.context.runtime.session
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        deadlocks: Deadlocks,
+        instances: Mapping[bytes, Instance],
+        creating: Mapping[ExecutionInfo, Instance],
+    ) -> None:
+        self._dispatcher, self._deadlocks = dispatcher, deadlocks
+        self._instances, self._creating = instances, creating
+        self._session = dispatcher.context.runtime.session
 
     def check_wait(
         self, ref_keys: Collection[RefKey], timeout_s: float | None, needed: int | None = None
@@ -67,7 +74,7 @@ class SelfWaits:
         current = current_task.current()
         if current is None:
             return
-        self._actors.deadlocks.watch()
+        self._deadlocks.watch()
         routes, timers = self._session.actors.by_number, self._session.timers
         identity, waiter, free = current.info.identity, None, len(ref_keys) - spare
         for ref_key in ref_keys:
@@ -93,7 +100,7 @@ class SelfWaits:
         method, task = waiter.running.task, asyncio.current_task()
         if task is None:
             return False
-        method, awaited = method or task, AwaitedObjects(self._actors.context.runtime)
+        method, awaited = method or task, AwaitedObjects(self._dispatcher.context.runtime)
         if waiter.group is not None:
             return awaited.needs_task(method, task)
         # No probe would look at __init__ again after the siblings of this task have ended.
@@ -110,9 +117,9 @@ class SelfWaits:
             is_own = is_on_loop and _awaits(running.task, asyncio.current_task(loop))
         if not is_own:
             return None
-        if (instance := self._actors.creating.get(running.info)) is not None:
+        if (instance := self._creating.get(running.info)) is not None:
             return _Waiter(instance, running, None)
-        if (instance := self._actors.instances.get(running.info.actor_id)) is not None:
+        if (instance := self._instances.get(running.info.actor_id)) is not None:
             with instance.lock:
                 for group in instance.mailbox.groups.values():
                     if any(call.execution is running for call in group.running):
@@ -123,7 +130,7 @@ class SelfWaits:
         instance, session = waiter.instance, self._session
         timer = session.timers.get(number)
         if timer is not None and timer.result is None:
-            if instance.recovery is not None and instance.recovery.timers.owns(timer):
+            if instance.recovery is not None and instance.recovery.owns_timer(timer):
                 return True  # It fires in a call of this actor.
             is_own = timer.route.identity == instance.info.identity
             return is_own and _holds(waiter, None, is_blocking=is_blocking)
@@ -135,7 +142,7 @@ class SelfWaits:
             return False
         if call.deadline is not None:
             return False  # The deadline ends the wait.
-        early_cancels = self._actors.dispatcher.callers.early_cancels
+        early_cancels = self._dispatcher.callers.early_cancels
         if (session.process, number) in early_cancels or number in session.actors.cancelled:
             return False
         return _holds(waiter, call.method, is_blocking=is_blocking) and _is_unfinished(
@@ -164,9 +171,9 @@ def _awaiters_of(future: object) -> Iterator[object]:
 def _holds(waiter: _Waiter, method: MethodField | None, *, is_blocking: bool) -> bool:
     """Return whether the waiter holds something that a call needs. None is any method."""
     instance = waiter.instance
-    if waiter.group is None or instance.executor is None:
+    if waiter.group is None or instance.runner is None:
         return True
-    if is_blocking and isinstance(instance.executor, EventLoop):
+    if is_blocking and isinstance(instance.runner, EventLoop):
         return True  # All groups share that loop.
     is_same_group = (
         len(instance.mailbox.groups) == 1 if method is None else group_of(method) == waiter.group
@@ -184,7 +191,7 @@ def _is_unfinished(instance: Instance, caller: bytes, number: int) -> bool:
     with instance.lock:
         if number > mailbox.last_numbers.get(caller, 0) or mailbox.find_waiting(caller, number):
             return True
-        is_on_loop = isinstance(instance.executor, EventLoop)
+        is_on_loop = isinstance(instance.runner, EventLoop)
         return is_on_loop and mailbox.find_running(caller, number) is not None
 
 
@@ -193,7 +200,7 @@ def _error(waiter: _Waiter, timeout_s: float | None, *, is_blocking: bool) -> er
         advice = "Call the method on self, or do not wait for the call"
     elif waiter.instance.spec.is_async and is_blocking:
         advice = "Await the ObjectRef, because a blocking wait stops the actor's event loop"
-    elif waiter.instance.executor is not None:
+    elif waiter.instance.runner is not None:
         advice = "Call the method on self, or raise the concurrency limit above 1"
     elif waiter.instance.recovery is not None:
         advice = "Call the method on self, or return the ObjectRef"

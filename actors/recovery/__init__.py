@@ -35,7 +35,6 @@ Files (P = pure state machine, S = does I/O):
     idempotent_calls.py    S  attaches those to this worker's outgoing calls
     dedup_table.py         P  the outcomes of calls with idempotency keys
     deduplication.py       S  answers repeated calls from that table
-    stream_items.py        S  keeps the items of a generator for that table
     cancellation.py        S  keeps cancellations and deadlines from the outgoing calls
     context_switch.py      S  switches between the journaled actors of a shared worker
 """

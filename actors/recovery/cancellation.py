@@ -8,7 +8,7 @@ result that it holds. Its other work is therefore *spared* until it waits for it
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable
 from functools import cache
 from itertools import chain
 from math import inf
@@ -19,14 +19,14 @@ from zray.protocol.ids import task_number_of
 from zray.session.reference_counter import RefKey
 
 from .. import current_task
-from ..methods.instance import Instance
 
 
 class Cancellations:
     """The children of the cancelled calls of one process's journaled actors."""
 
-    def __init__(self, runtime: CoreWorker, instances: Mapping[bytes, Instance]) -> None:
-        self._instances = instances
+    def __init__(self, runtime: CoreWorker, first_numbers: Callable[[], Iterable[int]]) -> None:
+        self._first_numbers = first_numbers
+        """Returns the lowest number that each running call may have submitted."""
         self._runtime, self._session = runtime, runtime.session
         self._spared: list[int] = []
 
@@ -78,14 +78,6 @@ class Cancellations:
             return number in needed or (is_held and number not in awaited)
 
         return is_spared
-
-    def _first_numbers(self) -> Iterator[int]:
-        """Yield the lowest number that each running call may have submitted."""
-        for instance in list(self._instances.values()):
-            if instance.shard is not None:
-                yield from (each.first_number for each in instance.shard.turns.copy() if each.fiber)
-            elif instance.recovery is not None and instance.recovery.commits.is_in_call:
-                yield instance.recovery.parts.attempts.first_number
 
 
 def _numbers_of(ref_keys: Iterable[RefKey]) -> set[int]:

@@ -32,11 +32,12 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import BATCHED, members_of
 from ..methods.instance import Instance
+from ..stream_items import StreamItems
+from . import dedup_table
 from .attempts import LOST_RESULT
 from .call_log import CallLog
 from .dedup_table import IN_MEMORY, DedupTable, FinishedCall
 from .idempotency_keys import parent_id_of
-from .stream_items import StreamItems
 
 _REPORT = FinishedCall(b"", 0, "", b"", 0, [b"\x80\x05N."])
 """Answers a call that only reports finished parents, with None."""
@@ -145,7 +146,7 @@ class Deduplicator:
                     return self._refuse_lost(call)
             self._objects.before_result = self._hold_early
             if call.returns == STREAMING:
-                call.items = StreamItems(self._make_item)
+                call.items = StreamItems(self._make_item, _item_size, dedup_table.BYTES_MAX)
         return None
 
     def _repeat(self, call: ActorCall, entry: FinishedCall) -> list[Reply]:
@@ -364,3 +365,7 @@ def _result_id(entry: FinishedCall, index: int) -> bytes:
     result = entry.outcomes[index]
     rebound = split_attempt(result)[0][1:] if result[0] == outcome.REMOTE else b""
     return rebound or object_id(entry.client, return_number(entry.number, index))
+
+
+def _item_size(result: bytes) -> int:
+    return dedup_table.ENTRY_BYTES + len(result) + dedup_table.stored_size(result)

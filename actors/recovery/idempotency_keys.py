@@ -8,7 +8,7 @@ finished for good. Calls from several threads of one parent may get other positi
 
 A parent whose worker is killed reports nothing. So its id begins with its *origin*, after whose end
 it cannot run again: the owner of a task, or the actor of a call. The receiver then forgets the
-parent by itself (methods/dead_callers.py). An actor that can resume under a new id has no origin.
+parent by itself (lifecycle/dead_callers.py). An actor that can resume under a new id has no origin.
 
 The calls to each key of KeyedActors are counted apart, in a *lane*: the high bits of the position
 are a hash of that key. The calls of generators have lanes of their own, above all others.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 from sys import modules
 from typing import TYPE_CHECKING
@@ -21,14 +22,17 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
+from ..methods.executor import NotQuiescentError, RunningCall
 from ..methods.instance import Instance
+from ..methods.plain_executor import PlainExecutor
+from ..methods.unfinished_work import finish_tasks, warn_of_cancelled
+from ..stream_items import StreamItems
 from ..telemetry.events import CoalescedSpan
 from .attempts import call_id_of
 from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX
 from .checksums import ChecksummedValues
 from .deduplication import PLAIN
 from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
-from .stream_items import StreamItems
 
 if TYPE_CHECKING:
     from .components import Components
@@ -36,8 +40,10 @@ if TYPE_CHECKING:
 _now = time.monotonic
 
 
-class JournaledExecutor:
+class JournaledExecutor(PlainExecutor):
     """Executes the calls of one actor. It calls `exits` when a method exits the actor."""
+
+    probe_after_s = 1.0
 
     def __init__(
         self,
@@ -46,6 +52,7 @@ class JournaledExecutor:
         exits: Callable[..., None],
         parts: Components,
     ) -> None:
+        super().__init__(context)
         self._instance = instance
         self._commits = parts.commits
         self._log = log = parts.log
@@ -249,3 +256,25 @@ class JournaledExecutor:
                 replies = self._deduplicator.replies(call, entry)
         self._commits.answer(replies)
         return bool(replies)
+
+    # -- The Executor protocol -------------------------------------------------------------------
+
+    def running(self, instance: Instance, /) -> list[RunningCall]:
+        calls = super().running(instance)
+        for each in calls:
+            each.withheld = [(client, number) for client, number, *_ in [*self._commits.withheld]]
+        return calls
+
+    def has_run(self, call: ActorCall, /) -> bool:
+        return self._deduplicator.has_run(call)
+
+    def quiesce(self, instance: Instance, _timeout_s: float, /) -> bool:
+        assert instance.recovery is not None
+        return instance.recovery.is_restored and not self._log.is_rerun
+
+    def save(self, instance: Instance, timeout_s: float, /) -> None:
+        finish = partial(finish_tasks, instance.value, timeout_s)
+        unfinished = () if instance.loop is None else instance.loop.call(finish)
+        if self._checkpointer.encode() is None:
+            raise NotQuiescentError(self._checkpointer.failure)
+        warn_of_cancelled(instance.description, unfinished)

@@ -37,10 +37,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from typing import Any
 
 from zray import errors
+from zray.client.call_timers import Timer
+from zray.journal.checkpoints import Reply
 from zray.journal.journal_reader import ABORTED
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
@@ -50,8 +52,10 @@ from .. import current_task
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
+from ..telemetry.events import CoalescedSpan
 from . import recorded_clocks
 from .attempt_log import warn_of_standing_calls
+from .cancellation import Cancellations
 from .components import Components
 from .context_switch import ContextSwitcher
 from .idempotency_keys import IdempotencyKeys, origin_of
@@ -72,6 +76,7 @@ class Recovery:
         context: ExecutionContext,
         instance: Instance,
         exits: Callable[..., None],
+        cancellations: Cancellations,
         *,
         switcher: ContextSwitcher | None = None,
     ) -> None:
@@ -80,6 +85,9 @@ class Recovery:
         self.commits = parts.commits
         self.log = parts.log
         self.executor = parts.executor
+        self.run: Callable[[ActorCall, CoalescedSpan | None], None] = parts.executor.run
+        self.cancel_children: Callable[[Iterable[int]], None] = cancellations.cancel_children
+        self._switcher, self.shares_worker = switcher, switcher is not None
         self.timers = parts.timers
         self.rng_state = parts.rng_state
         self.idempotency_keys = IdempotencyKeys()
@@ -168,6 +176,35 @@ class Recovery:
         for each in self.log.pins.refusals.keys() & gone:
             del self.log.pins.refusals[each]
 
+    # -- The rest of the CallJournal protocol ----------------------------------------------------
+
+    @property
+    def is_replaying(self) -> bool:
+        return self.log.pins.is_replaying
+
+    def activate(self) -> bool:
+        return self._switcher is not None and self._switcher.activate(self)
+
+    def deactivate(self) -> None:
+        assert self._switcher is not None
+        self._switcher.deactivate()
+
+    def skip_cancelled(self, call: ActorCall) -> None:
+        self.executor.skip(call, cancelled=True)
+
+    def skip_duplicate(self, call: ActorCall) -> bool:
+        self.executor.skip(call, cancelled=False)
+        return self.executor.resend(call)
+
+    def has_expired(self, call: ActorCall) -> bool:
+        return call.number <= self.parts.replies.expired.get(call.client, -1)
+
+    def answer(self, reply: Reply) -> None:
+        self.commits.answer([reply])
+
+    def owns_timer(self, timer: Timer) -> bool:
+        return self.timers.owns(timer)
+
     # -- The ActorContext protocol ---------------------------------------------------------------
 
     def install_hooks(self) -> None:
@@ -216,3 +253,8 @@ class Recovery:
         self.suspend_journal()
         if self.parts.durability is not None:
             self.parts.durability.unlock()
+
+
+def recovery_of(instance: Instance) -> Recovery | None:
+    """Return the whole journal of an actor, which its Instance knows only as a CallJournal."""
+    return instance.recovery if isinstance(instance.recovery, Recovery) else None

@@ -3,14 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from zray.journal.checkpoints import ShardRecord
-
-if TYPE_CHECKING:
-    from ..keyed.shard_executor import ShardExecutor
-    from ..methods.actor_executor import ActorExecutor
-    from ..methods.instance import Instance
 
 
 class StateStore:
@@ -35,10 +29,6 @@ class StateStore:
 
     def check_code(self) -> None:
         """Raise if new code cannot load the state outside those attributes."""
-
-    def start(self, _actors: ActorExecutor, _instance: Instance, /) -> ShardExecutor | None:
-        """Return the executor of the calls, or None if they run one after another."""
-        return None
 
 
 class HasStore:

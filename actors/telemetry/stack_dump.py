@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from heapq import nlargest
 from operator import attrgetter
 from types import FrameType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from zray.client.debug_state import (
     ROWS_MAX,
@@ -26,23 +26,20 @@ from zray.client.debug_state import (
 from zray.client.task_context import Execution
 from zray.protocol import knobs
 from zray.protocol.ids import object_id
-from zray.protocol.rows import ActorStart, ShardCounts
+from zray.protocol.rows import ActorStart
 from zray.serialization.routing_keys import unpack_key
 from zray.session.debug_state import counted_rows
 
 from .. import current_task
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
-from ..methods.actor_executor import ActorExecutor
+from ..lifecycle.actor_executor import ActorExecutor
 from ..methods.awaited_calls import AwaitedObjects, has_thread
 from ..methods.concurrency_groups import GroupLoops
 from ..methods.event_loop import EventLoop
-from ..methods.instance import Instance
+from ..methods.executor import RunningCall
 from ..work_queue import TaskRange
 from .stalls import queue_waits
-
-if TYPE_CHECKING:
-    from ..keyed.shard_executor import ShardExecutor
 
 _READ_S = 0.2
 """The time limit for reading the transport. The node waits PROCESS_STATE_S for the reply."""
@@ -53,8 +50,7 @@ _WAITS_MAX = knobs.counts(200)
 class _Run(NamedTuple):
     execution: Execution
     row: dict[str, Any]
-    parked: FrameType | None = None
-    """The innermost frame of a key's turn that waits."""
+    call: RunningCall | None = None
 
 
 class WorkerInspector:
@@ -88,27 +84,10 @@ class WorkerInspector:
             "queued": queued,
             "queued_count": sum(row["count"] for row in queued),
             "unread": self._context.outbound.stalled()[:ROWS_MAX],
-            "shards": [*self._shards()],
+            "shards": self._actors.shard_counts(),
             "queue_waits": longest,
             "loop_stack": self._loop_stack(runs, threads) if stacks and waits else [],
         }
-
-    def _shards(self) -> Iterator[ShardCounts]:
-        for instance in list(self._actors.instances.values()):
-            if (executor := instance.shard) is not None:
-                yield ShardCounts(
-                    instance.actor.hex(),
-                    instance.spec.name or "",
-                    instance.spec.namespace,
-                    executor.store.instance_class.__name__,
-                    keys=executor.store.anchor.key_count or 0,
-                    active_keys=len(executor.activations.keys),
-                    timers=executor.store.anchor.timer_count,
-                    running_s=max(
-                        (run.row["since_s"] for run in _running_turns(executor, time.monotonic())),
-                        default=0.0,
-                    ),
-                )
 
     # -- Running work ----------------------------------------------------------------------------
 
@@ -122,18 +101,19 @@ class WorkerInspector:
             row["name"] = row["name"] or f"{instance.class_name}.__init__"
             yield _Run(instance.running, {**row, "task": instance.actor})
         for instance in list(self._actors.instances.values()):
-            for running in _running_calls(instance):
-                yield _Run(running, _running_row(running, now - running.started_at, direct=True))
-            if instance.shard is not None:
-                yield from _running_turns(instance.shard, now)
+            for call in instance.executor.running(instance):
+                if call.started_at:
+                    row = _running_row(call.execution, now - call.started_at, direct=True)
+                    key = {} if call.key is None else {"key": reprlib.repr(unpack_key(call.key))}
+                    yield _Run(call.execution, {**row, "name": call.name, **key}, call)
 
     def _stack(self, run: _Run, threads: dict[int, FrameType]) -> dict[str, Any]:
         running = run.execution
-        if run.parked is not None:
-            from ..keyed.fibers import driven_by  # Only a shard imports greenlet.
-
-            steps, awaited = driven_by(run.parked), self._awaited_by_turn(running)
-            return {"stack": _coroutine_stack(steps) if steps else stack_of(run.parked), **awaited}
+        if run.call is not None and (suspension := run.call.suspension) is not None:
+            frame, steps = suspension
+            ref_keys = run.call.parked_for or self._awaited.of(running)
+            stack = _coroutine_stack(steps) if steps else stack_of(frame)
+            return {"stack": stack, **describe_wait(self._context.runtime, ref_keys)}
         thread = running.thread or self._context.main_thread
         if (task := running.task) is not None and running.info.key is None:
             if not has_thread(running):
@@ -141,17 +121,12 @@ class WorkerInspector:
             thread = _thread_of(task.get_loop()) or thread
         return {"stack": stack_of(threads.get(thread)), **awaited_by(self._context.runtime, thread)}
 
-    def _awaited_by_turn(self, running: Execution) -> dict[str, Any]:
-        runtime, shard = self._context.runtime, self._actors.instances[running.info.actor_id].shard
-        ref_keys = shard and shard.waits.parked_for(running)
-        return describe_wait(runtime, ref_keys or self._awaited.of(running))
-
     def _loop_stack(self, runs: list[_Run], threads: dict[int, FrameType]) -> list[str]:
         """Return the stack of an event loop that background work keeps from its waiting calls."""
         busy = {run.execution.thread for run in runs if run.execution.task is None}
         for instance in list(self._actors.instances.values()):
-            executor = instance.executor
-            loops = executor.loops() if isinstance(executor, GroupLoops) else [executor]
+            runner = instance.runner
+            loops = runner.loops() if isinstance(runner, GroupLoops) else [runner]
             for loop in (each.loop for each in loops if isinstance(each, EventLoop)):
                 task, thread = asyncio.current_task(loop), _thread_of(loop)
                 is_call = thread in busy or any(run.execution.task is task for run in runs)
@@ -180,28 +155,6 @@ class WorkerInspector:
         calls = actors.dispatcher.waiting_calls()
         kind_of = attrgetter("actor", "method")
         return rows + counted_rows(calls, ROWS_MAX, lambda call: _waiting_row(call, names), kind_of)
-
-
-def _running_calls(instance: Instance) -> list[Execution]:
-    with instance.lock:
-        groups = sorted(instance.mailbox.groups.values(), key=lambda group: not group.waiting)
-        calls = [call for group in groups for call in group.running]
-        calls += [instance.mailbox.barrier.call] if instance.mailbox.barrier else ()
-    started = (call.execution for call in calls if call.execution and call.execution.started_at)
-    return sorted(started, key=lambda each: not has_thread(each))
-
-
-def _running_turns(executor: ShardExecutor, now: float) -> Iterator[_Run]:
-    current = executor.fibers.turn
-    turns = executor.turns.copy()
-    for turn in sorted(turns, key=lambda each: (each is not current, not each.key.mailbox.inbox)):
-        if turn.fiber is not None:
-            running = turn.running  # It has no start time while its key is being loaded.
-            since_s = now - (running.started_at or executor.runner.entered_at)
-            row = _running_row(running, since_s, direct=True)
-            row["name"] = row["name"] or f"{executor.store.instance_class.__name__}.__init__"
-            row["key"] = reprlib.repr(unpack_key(turn.key.packed))
-            yield _Run(running, row, None if turn is current else turn.fiber.gr_frame)
 
 
 def _thread_of(loop: asyncio.AbstractEventLoop) -> int | None:

@@ -1,4 +1,4 @@
-"""Tells a worker which processes and actors are gone for good (actors/methods/dead_callers.py).
+"""Tells a worker which processes and actors are gone for good (actors/lifecycle/dead_callers.py).
 
 An id is gone if no node holds it. While the node that created an id is alive, only that node can
 hold it. After that, any node may keep the calls of the process, or may have taken over the actor,

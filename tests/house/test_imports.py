@@ -58,6 +58,25 @@ PACKAGE_ORDER = (
     *("objects", "lineage", "telemetry", "peers", "gcs", "processes", "storage", "raft"),
     *("resources", "transfer"),
 )
+# The layers of zray.actors, lowest first. All its other modules are below them. Unlike the rules
+# above, this one also covers the imports for types.
+ACTOR_LAYERS = (
+    ("methods",),
+    ("recovery",),
+    ("keyed",),
+    ("lifecycle",),
+    ("telemetry.stalls", "telemetry.stack_dump"),
+    ("worker_loop", "embedded"),
+)
+ACTOR_IMPORTS_UPWARDS = {
+    # These two modules name only a type.
+    ("work_queue", "methods"),
+    ("generators", "methods"),
+    # The migrator converts the shards of release 0.2, and loads only for such a journal.
+    ("recovery.migrator", "keyed"),
+    # A forked process becomes a worker.
+    ("process.bootstrap", "worker_loop"),
+}
 # Brokers and actors must not import each other. A broker also must not import the client or
 # anything that unpickles. Both sides share the layout of the store's segment.
 BROKERS_ALLOWED = (
@@ -139,11 +158,11 @@ def _lines_for_types(source: Source) -> set[int]:
 
 
 @cache
-def imports() -> tuple[Import, ...]:
+def imports(*, with_types: bool = False) -> tuple[Import, ...]:
     """Return every import that runs, including those inside functions."""
     result = []
     for source in python_files(*PACKAGES):
-        types = _lines_for_types(source)
+        types = set() if with_types else _lines_for_types(source)
         for node in source.nodes:
             if getattr(node, "lineno", 0) in types:
                 continue
@@ -210,6 +229,27 @@ def test_broker_packages_import_only_lower_packages():
             result.add(" ".join(name.removeprefix("zray.brokers.") for name in names))
     problems = [f"{arrow}: back up" for arrow in sorted(result)]
     assert not problems, report(problems)
+
+
+def actor_layer(name: str) -> int:
+    rows = enumerate(ACTOR_LAYERS)
+    return next((number for number, row in rows if any(is_in(name, each) for each in row)), -1)
+
+
+def test_actor_packages_import_only_lower_layers_even_for_types():
+    prefix, upwards = "zray.actors.", set()
+    for each in imports(with_types=True):
+        if each.source.module.startswith(prefix) and each.target.startswith(prefix):
+            here, there = each.source.module.removeprefix(prefix), each.target.removeprefix(prefix)
+            if actor_layer(there) > actor_layer(here):
+                upwards.add((here, there.partition(".")[0]))
+    assert upwards == ACTOR_IMPORTS_UPWARDS
+
+
+def test_no_part_of_a_shard_takes_the_whole_executor():
+    executor = "zray.actors.keyed.shard_executor"
+    users = {each.source.module for each in imports(with_types=True) if each.target == executor}
+    assert users == {"zray.actors.lifecycle.actor_executor"}
 
 
 def find_cycle(arrows: set[tuple[str, str]]) -> list[str]:

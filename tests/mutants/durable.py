@@ -221,7 +221,7 @@ DURABLE = (
     Fault(
         "keys: a call that has sent is not finished in the next run",
         "actors/keyed/turn_hooks.py",
-        "executor.open_calls.open(turn)",
+        "self._open_calls.open(turn)",
         "pass",
         "tests/cluster/test_key_turns.py::"
         "test_an_interrupted_call_finishes_with_the_values_that_it_has_sent",
@@ -229,7 +229,7 @@ DURABLE = (
     Fault(
         "keys: a deleted key keeps its timers",
         "actors/keyed/activations.py",
-        "self._executor.timers.delete_all(key)",
+        "self._timers.delete_all(key)",
         "pass",
         "tests/cluster/test_key_turns.py::"
         "test_timers_outlive_eviction_and_resume_and_end_with_their_key",
@@ -252,13 +252,13 @@ DURABLE = (
     Fault(
         "commits: a repeat gets no items",
         "actors/recovery/deduplication.py",
-        "if call.returns == STREAMING:\n                call.items = StreamItems(self._make_item)",
+        "call.items = StreamItems(self._make_item, _item_size, dedup_table.BYTES_MAX)",
         "pass",
         _COMMITTED + "items_of_its_first_stream",
     ),
     Fault(
         "commits: a stream that has changed the state runs again",
-        "actors/recovery/stream_items.py",
+        "actors/stream_items.py",
         "return self._state_checksum == _checksum_of(encode)",
         "return True",
         _COMMITTED + "stopped_early",
@@ -321,8 +321,8 @@ DURABLE = (
     ),
     Fault(
         "commits: a repeat draws from the seed of its hook",
-        "actors/keyed/turn_runner.py",
-        "self._executor.random.repeat(turn, is_loaded=True)",
+        "actors/keyed/activations.py",
+        "self._random.repeat(turn, is_loaded=True)",
         "pass",
         _PLAIN + "seeded_by_its_hook",
     ),
@@ -336,7 +336,7 @@ DURABLE = (
     Fault(
         "commits: a call that closes a cycle still runs",
         "actors/keyed/turn_waits.py",
-        "self._executor.dispatcher.cancel(session.process, number, False)",
+        "self._dispatcher.cancel(session.process, number, False)",
         "pass",
         _CYCLES + "has_left_before_its_wait",
     ),

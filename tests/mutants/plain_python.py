@@ -22,7 +22,7 @@ PLAIN_PYTHON = (
     Fault(
         "plain-python: a key's seed is not stored",
         "actors/keyed/turn_runner.py",
-        "executor.random.save(turn)",
+        "self._random.save(turn)",
         "pass",
         "tests/cluster/test_stored_generators.py",
     ),

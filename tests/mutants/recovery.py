@@ -185,7 +185,7 @@ RECOVERY = (
     ),
     Fault(
         "other calls overtake the interrupted call",
-        "actors/methods/actor_executor.py",
+        "actors/lifecycle/actor_executor.py",
         "context.queue.items.extendleft([each.call] for each in reversed(interrupted))",
         "interrupted.clear()",
         _RECOVERY + "test_a_call_with_visible_side_effects_completes_even_if_its_caller_died",

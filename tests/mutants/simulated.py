@@ -34,7 +34,7 @@ SIMULATED = (
     Fault(
         "simulated shards: an undone turn sends its calls",
         "actors/keyed/turn_runner.py",
-        'executor.hooks.cancel_held(effects, [*effects.held], "its sender was undone")',
+        'self._hooks.cancel_held(effects, [*effects.held], "its sender was undone")',
         "pass",
         _BANK,
     ),

@@ -20,9 +20,9 @@ from tests.sim import kernel
 from tests.sim.process import ProcessExitError, Program, SimError, SimRef
 from tests.sim.values import pack, unpack, user_error
 from zray.actors import current_task
+from zray.actors.early_ready import EarlyReady
 from zray.actors.execution_context import ExecutionContext
-from zray.actors.methods.actor_executor import ActorExecutor
-from zray.actors.methods.early_ready import EarlyReady
+from zray.actors.lifecycle.actor_executor import ActorExecutor
 from zray.actors.recovery.idempotent_calls import IdempotentCalls
 from zray.client import global_state
 from zray.client.core_worker import CoreWorker

@@ -45,7 +45,7 @@ def kept():
             parts = instance.recovery.parts
             ids.update(parts.deduplicator.table.parents, parts.replies.recovered)
             ids.update(parts.attempts.earlier)
-        for key in instance.shard.activations.keys.values() if instance.shard else ():
+        for key in worker.actors.shard.activations.keys.values() if worker.actors.shard else ():
             ids.update(key.mailbox.last_numbers)
     return ids - {runtime.connection.process}
 

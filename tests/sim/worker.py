@@ -574,7 +574,7 @@ class SimWorker(SimRuntime):
         owner, endpoint = start.owner
         if endpoint:
             self.peers.connect(owner, endpoint)
-        instance = Instance(start, self.dispatcher.callers)
+        instance = Instance(start, self.dispatcher.callers, self.context.actors.plain)
         instance.value = []  # The references that its scripts keep between calls.
         self.in_user_code = True
         self.world.placement_oracle.actor_started(self, *incarnation)

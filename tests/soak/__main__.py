@@ -34,7 +34,7 @@ RETENTION = {
     "LOG_BYTES_MAX": 64 << 10,
     "actors.methods.incarnations._REMEMBERED_MAX": 100,
     "actors.methods.mailbox._EARLY_CANCELS_MAX": 100,
-    "actors.methods.reply_cache.CACHE_BYTES_MAX": 64 << 10,
+    "actors.reply_cache.CACHE_BYTES_MAX": 64 << 10,
     "brokers.actor_manager.manager._CLASSES_MAX": 20,
     "brokers.actor_manager.manager._DEATHS_MAX": 100,
     "brokers.actor_manager.recent_names._NAMES_MAX": 20,

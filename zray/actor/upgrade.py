@@ -1,4 +1,4 @@
-"""The caller's side of zray.upgrade(). The actor's side is actors/methods/upgrade.py."""
+"""The caller's side of zray.upgrade(). The actor's side is actors/lifecycle/upgrade.py."""
 
 from __future__ import annotations
 

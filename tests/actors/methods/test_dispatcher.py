@@ -10,9 +10,10 @@ import pytest
 from tests.actors.fakes import CALLER, NODE, OTHER, FakeRuntime, workplace_of
 from tests.waiting import wait_until
 from zray.actors.actor_call import ActorCall, Stamp
+from zray.actors.lifecycle.actor_executor import ActorExecutor
 from zray.actors.methods import dispatcher, thread_pool
-from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.methods.instance import Instance
+from zray.actors.recovery.recovery import Recovery
 from zray.actors.recovery.reply_log import ReplyLog
 from zray.actors.telemetry import stack_dump
 from zray.actors.work_queue import ActorEnd
@@ -36,9 +37,9 @@ class Log:
         self.actors = actors = ActorExecutor(self.context)
         spec = ActorSpec(class_name="Log", max_concurrency=concurrency)
         start = ActorStart(ACTOR, 0, b"class", spec, b"", (CALLER, ""))
-        self.instance = Instance(start, actors.dispatcher.callers)
+        self.instance = Instance(start, actors.dispatcher.callers, actors.plain)
         self.instance.value = self
-        actors._choose_executor(self.instance)
+        actors._choose_runner(self.instance)
         actors.incarnations.register(self.instance)
         self.started, self.threads, self.now, self.gate = [], [], 0.0, threading.Event()
 
@@ -194,7 +195,8 @@ def test_a_caller_that_asks_too_late_for_a_recovered_reply_gets_an_error(serial)
     replies.trim()
     call = ActorCall(CALLER, 0, ACTOR, 1, "note", 1, pickle.dumps((), 5))
     assert not replies.recovered_for(call)
-    serial.instance.recovery = Mock(parts=Mock(replies=replies))
+    serial.instance.recovery = Recovery.__new__(Recovery)
+    serial.instance.recovery.parts = Mock(replies=replies)
     serial.context.outbound.reply_cache.running.clear()  # The caller is on this node.
     serial.actors.dispatcher._answer_duplicate(serial.instance, call)
     ((_client, number, result, _special),) = unsent

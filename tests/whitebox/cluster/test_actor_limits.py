@@ -181,7 +181,7 @@ class Picky(Counter):
 
 
 @pytest.mark.reaches("actors.keyed.shard_store._CHECKED_MAX", 2)
-@pytest.mark.reaches("actors.methods.upgrade._FAILURE_LEN_MAX", 100)
+@pytest.mark.reaches("actors.lifecycle.upgrade._FAILURE_LEN_MAX", 100)
 def test_a_state_beyond_the_sample_of_an_upgrade_fails_the_calls_to_its_key():
     counters = zray.KeyedActors(Counter, name="counters", shards=1)
     zray.get([counters[key].add.remote() for key in "aabcc"])

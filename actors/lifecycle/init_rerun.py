@@ -29,10 +29,10 @@ from zray.serialization.module_sources import is_users_class
 from zray.serialization.reducers import by_value_pickler, dump_by_value
 from zray.serialization.start_hook import UNSET, attributes_of, set_attributes
 
-from .background_work import owned_by, run_in_steps, variables_of
-from .consumers import Work
-from .references import reachable
-from .resources import PRIMITIVES, QUEUES, SavedPrimitive, is_resource
+from ..methods.background_work import owned_by, run_in_steps, variables_of
+from ..methods.consumers import Work
+from ..methods.references import reachable
+from ..methods.resources import PRIMITIVES, QUEUES, SavedPrimitive, is_resource
 
 _HOLD_S = 0.25
 """The time for which a new thread waits for the end of __init__, which may be waiting for it."""

@@ -22,21 +22,21 @@ from zray.protocol.rows import ActorStart
 from zray.protocol.specs import ROLLBACK
 from zray.refs import ObjectRef, restore
 from zray.serialization import stored_code
-from zray.serialization.instance_state import StateCodec
 from zray.serialization.module_sources import imported, stored_sources
-from zray.serialization.start_hook import Transient, has_start_hook
+from zray.serialization.start_hook import has_start_hook
 
 from ..execution_context import ExecutionContext
+from ..methods.background_work import ConstructionRecorder
+from ..methods.code_changes import Reload
+from ..methods.instance import Instance
+from ..methods.saved_state import SavedState
+from ..methods.timer_clock import TimerClock
+from ..methods.versions import ClassVersion
 from ..recovery import rng_state
 from ..recovery.object_archive import Ref
 from ..recovery.pending_refs import PendingSubmissions, load_arguments, refs_in
 from ..recovery.sent_calls import SentCalls
-from .background_work import ConstructionRecorder
-from .code_changes import Reload
 from .init_rerun import rerun_on_blank, rerun_on_state
-from .instance import Instance
-from .timer_clock import TimerClock
-from .versions import ClassVersion
 
 _ON_BLANK = ". The old __init__ has run on a blank instance, which has then got the saved state"
 """The end of an upgrade's failure that selects the second way to roll back (init_rerun.py)."""
@@ -50,30 +50,6 @@ class _Snapshot(NamedTuple):
     arguments: bytes
     last_numbers: dict[bytes, int]
     late_numbers: list[tuple[bytes, list[int]]]
-
-
-class SavedState(NamedTuple):
-    """The encoded state of an actor, and the objects that it refers to."""
-
-    state: bytes
-    arguments: bytes
-    """The arguments of __init__ if that must run again to create resources, or else b""."""
-    refs: list[Ref]
-
-
-def codec_of(instance: Instance) -> StateCodec:
-    return (instance.version or ClassVersion(type(instance.value), b"")).codec
-
-
-def save_state(instance: Instance, transient: Transient) -> SavedState:
-    """Encode an actor's state, or raise SerializationError."""
-    codec = codec_of(instance)
-    encoded = codec.encode(instance.value, transient)
-    state = b"".join(encoded.parts)
-    if instance.construction is None:
-        return SavedState(state, b"", [*encoded.refs])
-    arguments = codec.dumps(instance.construction.arguments)
-    return SavedState(state, b"".join(arguments.parts), [*encoded.refs, *arguments.refs])
 
 
 class _TimerRow(NamedTuple):
@@ -91,7 +67,7 @@ class _TimerRow(NamedTuple):
     """The ClockMark that `due` refers to."""
 
 
-class Handover:
+class StateTransfer:
     """Stores an actor's state, and ends its incarnation. If that raises, the actor can go on."""
 
     def __init__(self, context: ExecutionContext, instance: Instance, saved: SavedState) -> None:
@@ -128,7 +104,7 @@ class Handover:
         return _TimerRow(timer.ref.id, *call, due, timer.period_s, trigger, self._clock.mark())
 
     def pack(self, own_calls: list[int]) -> bytes:
-        """Return what restore_handover() needs, given the actor's unstarted calls to itself."""
+        """Return what restore_transfer() needs, given the actor's unstarted calls to itself."""
         runtime, ref_keys = self._context.runtime, [ref.key for ref in self.refs]
         with runtime.lock:
             if self._context.shared:  # That worker stays until its tasks and calls have finished.
@@ -147,10 +123,10 @@ class Handover:
 
 
 @calls_user_code
-async def restore_handover(
+async def restore_transfer(
     context: ExecutionContext, instance: Instance, start: ActorStart
 ) -> None:
-    """Load a Handover into the class of the upgrade, or into the old class if that has failed.
+    """Load a StateTransfer into the class of the upgrade, or into the old class if that has failed.
 
     This coroutine waits only in an async __init__ or __zray_start__.
     """

@@ -9,8 +9,8 @@ import pickle
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
-from ..actor_call import ActorCall
-from ..result_batcher import ResultBatcher
+from .actor_call import ActorCall
+from .result_batcher import ResultBatcher
 
 _TRUE = pickle.dumps(True, 5)
 

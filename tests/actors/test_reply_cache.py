@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from zray.actors.methods.reply_cache import CACHE_BYTES_MAX, RUNNING_MAX, ReplyCache
+from zray.actors.reply_cache import CACHE_BYTES_MAX, RUNNING_MAX, ReplyCache
 from zray.protocol import outcome
 from zray.protocol.ids import node_id, process_id, return_number
 
@@ -63,8 +63,8 @@ def test_a_resent_generator_call_is_reported_lost(answers: ReplyCache) -> None:
     assert again(answers, 1, -1) == [(1, LOST)]
 
 
-@pytest.mark.reaches("actors.methods.reply_cache.CACHE_BYTES_MAX")
-@pytest.mark.reaches("actors.methods.reply_cache.RUNNING_MAX")
+@pytest.mark.reaches("actors.reply_cache.CACHE_BYTES_MAX")
+@pytest.mark.reaches("actors.reply_cache.RUNNING_MAX")
 def test_the_cache_is_bounded(answers: ReplyCache) -> None:
     large = ONE + bytes(CACHE_BYTES_MAX // 4)
     for number in range(1, 6):

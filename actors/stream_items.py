@@ -16,8 +16,6 @@ from zray.protocol.ids import return_number, task_number_of
 from zray.protocol.method_names import MethodField
 from zray.serialization.instance_state import EncodedState
 
-from . import dedup_table
-
 Encode = Callable[[Any, bytes, int, MethodField], tuple[bytes, list[Any]]]
 """Returns the outcome of a value, and references to the objects that it is or contains."""
 
@@ -25,8 +23,8 @@ Encode = Callable[[Any, bytes, int, MethodField], tuple[bytes, list[Any]]]
 class StreamItems:
     """The items of one call with an idempotency key."""
 
-    def __init__(self, encode: Encode) -> None:
-        self._encode = encode
+    def __init__(self, encode: Encode, size_of: Callable[[bytes], int], bytes_max: int) -> None:
+        self._encode, self._size_of, self._bytes_max = encode, size_of, bytes_max
         self.outcomes: list[bytes] = []
         self._refs: list[Any] = []
         self._nbytes = 0
@@ -36,7 +34,7 @@ class StreamItems:
 
     @property
     def is_too_large(self) -> bool:
-        return self._nbytes > dedup_table.BYTES_MAX
+        return self._nbytes > self._bytes_max
 
     def make_outcome(self, value: Any, client: bytes, number: int, method: MethodField) -> bytes:
         result, refs = self._encode(value, client, number, method)
@@ -45,8 +43,8 @@ class StreamItems:
         if is_next and not self.is_too_large:
             self.outcomes.append(result)
             self._refs += refs
-            self._nbytes += dedup_table.ENTRY_BYTES + len(result) + dedup_table.stored_size(result)
-            if self._nbytes > dedup_table.BYTES_MAX:
+            self._nbytes += self._size_of(result)
+            if self._nbytes > self._bytes_max:
                 self.outcomes, self._refs = [], []
         return result
 

@@ -1,7 +1,7 @@
 """Creates and ends the actors of a worker, and chooses where their methods run.
 
 A serial actor's methods run in the thread that dequeues the calls, which is the main thread except
-in a shared worker. Threaded and async actors have an Executor. Each actor's Mailbox decides when a
+in a shared worker. Threaded and async actors have a Runner. Each actor's Mailbox decides when a
 call starts. An exception from user code never ends the worker.
 """
 
@@ -14,10 +14,10 @@ import os
 import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from zray import errors
@@ -27,35 +27,41 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import CRASHED, EXITED, JOB_ENDED, KILLED, NODE_STOPS, EndReason
 from zray.protocol.ids import number_of, object_id, owner_of
-from zray.protocol.rows import ActorStart
+from zray.protocol.rows import ActorStart, ShardCounts
 from zray.protocol.specs import NEW, CodeChange
 from zray.serialization.exceptions import encode_exception
 from zray.serialization.start_hook import START_HOOK
 
 from .. import current_task
 from ..execution_context import ExecutionContext
-from ..recovery.recovery import Recovery
-from ..recovery.state_store import store_of
+from ..methods import exit_requests
+from ..methods.background_errors import BackgroundErrors, TaskFailure
+from ..methods.background_work import Arguments, ConstructionRecorder
+from ..methods.batches import members_of
+from ..methods.call_executor import CallExecutor
+from ..methods.concurrency_groups import GroupLoops
+from ..methods.crashes import CrashHandler
+from ..methods.deadlocks import Deadlocks
+from ..methods.dispatcher import Dispatcher
+from ..methods.event_loop import EventLoop
+from ..methods.incarnations import Incarnations
+from ..methods.instance import Instance
+from ..methods.plain_executor import PlainExecutor
+from ..methods.self_waits import SelfWaits
+from ..methods.serial_loop import SerialLoop
+from ..methods.thread_pool import ThreadPools
+from ..recovery.cancellation import Cancellations
+from ..recovery.context_switch import ContextSwitcher
+from ..recovery.recovery import Recovery, recovery_of
+from ..recovery.state_store import HasStore
 from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorEnd, captured_group_of
-from . import exit_requests
-from .background_errors import BackgroundErrors, TaskFailure
-from .background_work import Arguments, ConstructionRecorder
-from .batches import members_of
-from .call_executor import CallExecutor
-from .concurrency_groups import GroupLoops
-from .crashes import CrashHandler
 from .dead_callers import DeadCallers
-from .deadlocks import Deadlocks
-from .dispatcher import Dispatcher
-from .event_loop import EventLoop
-from .handover import restore_handover
-from .incarnations import Incarnations
-from .instance import Instance
-from .self_waits import SelfWaits
-from .serial_loop import SerialLoop
-from .thread_pool import ThreadPools
+from .state_transfer import restore_transfer
 from .upgrade import Upgrades
+
+if TYPE_CHECKING:
+    from ..keyed.shard_executor import ShardExecutor
 
 IncarnationId = tuple[bytes, int]
 """An actor id and an incarnation number."""
@@ -83,7 +89,13 @@ class ActorExecutor:
         self.deadlocks = Deadlocks(self.dispatcher, self.instances)
         self.dead_callers = DeadCallers(self)
         self.dispatcher.on_new_caller = self.dead_callers.watch
-        self._self_waits = SelfWaits(self)
+        self._self_waits = SelfWaits(self.dispatcher, self.deadlocks, self.instances, self.creating)
+        self.plain = PlainExecutor(context)
+        self._cancellations = Cancellations(context.runtime, self._first_numbers)
+        self.switcher: ContextSwitcher | None = None
+        """Set in a shared worker whose actors have journals."""
+        self.shard: ShardExecutor | None = None
+        """Set in the worker of a shard, which has no other actor."""
         self.threads = ThreadPools(self.dispatcher)
         self.loop: EventLoop | None = None
         """The event loop of the async actors, created for the first of them."""
@@ -106,11 +118,13 @@ class ActorExecutor:
         self._task_watchers = WeakValueDictionary[int, BackgroundErrors]()
         self._upgrades = Upgrades(context)
         self._system_methods: dict[str, Callable[..., Any]] = {
-            "__zray_checkpoint__": lambda instance: _recovery_of(instance).request_checkpoint(),
+            "__zray_checkpoint__": lambda instance: _require_journal(instance).request_checkpoint(),
             "__zray_upgrade__": self._upgrades.begin,
             "__zray_upgrade_failure__": self._upgrades.failure,
-            "__zray_timer__": lambda instance, *args: _recovery_of(instance).timers.fire(*args),
-            "__zray_end_timer__": lambda instance, *args: _recovery_of(instance).timers.end(*args),
+            "__zray_timer__": lambda instance, *args: _require_journal(instance).timers.fire(*args),
+            "__zray_end_timer__": lambda instance, *args: _require_journal(instance).timers.end(
+                *args
+            ),
         }
 
     def make_loop(self, external: asyncio.AbstractEventLoop | None = None) -> EventLoop:
@@ -123,7 +137,7 @@ class ActorExecutor:
     def start(self, start: ActorStart) -> None:
         """Create an actor, requeue the calls that arrived before it, and notify the node."""
         incarnation_id = (start.actor, start.incarnation)
-        if self.dispatcher.switcher is None:
+        if self.switcher is None:
             if self.incarnations.may_start(start):
                 self._start(start)
             self._killed.discard(incarnation_id)
@@ -141,7 +155,7 @@ class ActorExecutor:
         owner, endpoint = start.owner
         if endpoint:
             context.runtime.connection.transport.connect(owner, endpoint)
-        instance = Instance(start, self.dispatcher.callers, self._system_methods)
+        instance = Instance(start, self.dispatcher.callers, self.plain, self._system_methods)
         self.creating[instance.info] = instance
         policy = start.spec.restart_policy
         if policy is not None and (classes := policy.crash_classes):
@@ -156,10 +170,10 @@ class ActorExecutor:
         raised = change = None
         try:
             context.expose_resources(start.spec.resources, start.gpus)
-            self._choose_executor(instance)
+            self._choose_runner(instance)
             make = partial(self._construct, instance, start)
-            if isinstance(instance.executor, (EventLoop, GroupLoops)):
-                instance.executor.run_inside(make)
+            if isinstance(instance.runner, (EventLoop, GroupLoops)):
+                instance.runner.run_inside(make)
             else:
                 make()
         except BaseException as error:
@@ -172,8 +186,8 @@ class ActorExecutor:
             self._unregister(instance)
             self._reload(instance, change, has_served=False)
             return
-        executor = instance.executor
-        loop = executor.default if isinstance(executor, GroupLoops) else self.loop
+        runner = instance.runner
+        loop = runner.default if isinstance(runner, GroupLoops) else self.loop
         if instance.init_coroutine is None or loop is None:
             self._finish_start(instance, start, started, raised)
             return
@@ -198,8 +212,8 @@ class ActorExecutor:
         context.load_error = None
         self._unregister(instance)
         self._close_journal(instance)
-        if isinstance(instance.executor, GroupLoops):
-            instance.executor.abandon(instance)
+        if isinstance(instance.runner, GroupLoops):
+            instance.runner.abandon(instance)
         failed = instance.actor, instance.incarnation, cause
         context.runtime.sender.notify(messages.ActorLoadFailed(*failed))
 
@@ -216,7 +230,9 @@ class ActorExecutor:
     def _reload(self, instance: Instance, change: CodeChange, *, has_served: bool) -> None:
         """Pass an ended incarnation, whose state is saved, on to a fresh process."""
         with _occupied(instance), self.calls.entered(instance.running), self._switched_to(instance):
-            self._upgrades.stop(instance)
+            recovery = recovery_of(instance)
+            with nullcontext() if recovery is None else recovery.parts.outside_journal():
+                self._upgrades.stop(instance)
         self._close_journal(instance)
         if instance.recovery is not None:
             self._retained.setdefault(instance.actor, []).append(instance)
@@ -238,10 +254,10 @@ class ActorExecutor:
             error = self._encode_init_error(raised, instance)
             instance.error, instance.info.has_ended = outcome.error(error), True
             is_crash = instance.is_crash(raised)
-            if is_crash and instance.recovery is not None:
-                instance.recovery.absolve_running_call()
+            if is_crash and (recovery := recovery_of(instance)) is not None:
+                recovery.absolve_running_call()
             self._close_journal(instance)
-            instance.recovery = None
+            instance.recovery, instance.executor = None, self.plain
         else:
             self._upgrades.on_started(instance)
             instance.set_printed_name()
@@ -262,8 +278,8 @@ class ActorExecutor:
             early = self.incarnations.register(instance)
             # Put them ahead of later calls, before another thread can dequeue those.
             context.queue.items.extendleft([call] for call in reversed(early or ()))
-            if early is not None and instance.recovery is not None:
-                interrupted = instance.recovery.log.interrupted
+            if early is not None and (recovery := recovery_of(instance)) is not None:
+                interrupted = recovery.log.interrupted
                 context.queue.items.extendleft([each.call] for each in reversed(interrupted))
         end = self._initializing.pop((start.actor, start.incarnation), None)
         if end is not None:
@@ -283,22 +299,24 @@ class ActorExecutor:
                 messages.ActorStarted([(start.actor, start.incarnation, instance.error)]),
             )
         context.outbound.actor_started()
-        if instance.mailbox.callers() or (instance.recovery and instance.recovery.callers()):
+        if instance.mailbox.callers() or (
+            (recovery := recovery_of(instance)) and recovery.callers()
+        ):
             self.dead_callers.watch()
         if exits is not None:
             self._exit(instance, f"{instance.class_name}.__init__", exits)
 
-    def _choose_executor(self, instance: Instance) -> None:
+    def _choose_runner(self, instance: Instance) -> None:
         spec = instance.spec
         if spec.is_async:
             if spec.concurrency_groups and not (self.loop and self.loop.is_external):
-                instance.executor = GroupLoops(self.dispatcher, self.on_loop_exit)
+                instance.runner = GroupLoops(self.dispatcher, self.on_loop_exit)
                 return
             if self.loop is None:
                 self.make_loop().start_thread()
-            instance.executor = self.loop
+            instance.runner = self.loop
         elif not instance.mailbox.is_serial:
-            instance.executor = self.threads
+            instance.runner = self.threads
         elif spec.recovery == "state":
             instance.make_loop = self._make_serial_loop
 
@@ -344,11 +362,12 @@ class ActorExecutor:
         running.submitter, running.number = start.owner[0], 0
         with self.calls.entered(running):
             if instance.spec.is_journaled:
-                self.context.runtime.hooks.spared = self.dispatcher.cancellations.spared
+                self.context.runtime.hooks.spared = self._cancellations.spared
                 # Patch the clocks before the class's module can import them by name.
-                instance.recovery = Recovery(
-                    self.context, instance, self._exit, switcher=self.dispatcher.switcher
+                instance.recovery = recovery = Recovery(
+                    self.context, instance, self._exit, self._cancellations, switcher=self.switcher
                 )
+                instance.executor = recovery.executor
             # Tasks that __init__ schedules on the loop inherit this context.
             before = current_task.local.set(running)
             try:
@@ -384,12 +403,18 @@ class ActorExecutor:
             instance.init_coroutine = instance.on_loop(value.__init__)(*args, **kwargs)
             return value
 
-        if instance.recovery is not None:
-            instance.recovery.restore(construct, start)
-            instance.executor = instance.shard = store_of(instance.value).start(self, instance)
+        if (recovery := recovery_of(instance)) is not None:
+            recovery.restore(construct, start)
+            if isinstance(instance.value, HasStore):
+                from ..keyed.shard_executor import ShardExecutor  # Only a shard imports greenlet.
+
+                shard = ShardExecutor(
+                    self.dispatcher, self.deadlocks, self.make_loop, instance, recovery
+                )
+                instance.runner = instance.executor = self.shard = shard
             return
         if instance.code_changes.current.handover:
-            starting = restore_handover(self.context, instance, start)
+            starting = restore_transfer(self.context, instance, start)
             is_async = instance.spec.is_async
         else:
             cls = self.context.load_code(start.class_id)
@@ -423,23 +448,19 @@ class ActorExecutor:
     @contextmanager
     def _switched_to(self, instance: Instance) -> Generator[None]:
         """Switch to the context of a journaled actor, if it shares this worker."""
-        switcher = self.dispatcher.switcher
-        if (
-            switcher is None
-            or instance.recovery is None
-            or not switcher.activate(instance.recovery)
-        ):
+        recovery = instance.recovery
+        if recovery is None or not recovery.activate():
             yield
             return
         try:
             yield
         finally:
-            switcher.deactivate()
+            recovery.deactivate()
 
     def _encode_init_error(self, error: BaseException, instance: Instance) -> bytes:
         if isinstance(error, errors.ReplayError):
-            if instance.recovery is not None:
-                instance.recovery.preserve_failed_journal()
+            if (recovery := recovery_of(instance)) is not None:
+                recovery.preserve_failed_journal()
             return encode_exception(error, where=instance.class_name, pid=os.getpid())
         if isinstance(error, errors.RuntimeEnvSetupError):
             # Callers need the installer's output, not a traceback through zray.
@@ -457,14 +478,26 @@ class ActorExecutor:
         died.__cause__ = error
         return encode_exception(died, where=name, pid=os.getpid())
 
+    def _first_numbers(self) -> Iterator[int]:
+        """Yield the lowest number that each running journaled call may have submitted."""
+        if self.shard is not None:
+            yield from (each.first_number for each in self.shard.queue.turns.copy() if each.fiber)
+            return
+        for recovery in map(recovery_of, list(self.instances.values())):
+            if recovery is not None and recovery.commits.is_in_call:
+                yield recovery.parts.attempts.first_number
+
+    def shard_counts(self) -> list[ShardCounts]:
+        return [] if self.shard is None else [self.shard.counts()]
+
     def busy_threads(self) -> int:
         """Return the number of threads, other than the main one, that are running methods."""
         count = 0
         for instance in list(self.instances.values()):
             groups = instance.mailbox.groups.values()
-            if instance.executor is self.threads:
+            if instance.runner is self.threads:
                 count += sum(len(group.running) for group in groups)
-            elif isinstance(instance.executor, GroupLoops):
+            elif isinstance(instance.runner, GroupLoops):
                 count += sum(bool(group.running) for group in groups)
         return count
 
@@ -477,7 +510,7 @@ class ActorExecutor:
         if instance is not None:
             self._abandon(instance)
         with self._lock:
-            if self.dispatcher.switcher is None:
+            if self.switcher is None:
                 if instance is None:  # Its start is still queued, and may be that of a journal.
                     self._killed.add(incarnation_id)
                 return
@@ -497,9 +530,9 @@ class ActorExecutor:
         self.context.runtime.sender.notify(messages.ActorExit(incarnation_id[0], b"", KILLED))
 
     def _close_journal(self, instance: Instance) -> None:
-        if self.dispatcher.switcher is not None and instance.recovery is not None:
+        if self.switcher is not None and (recovery := recovery_of(instance)) is not None:
             with self._close_lock:  # A kill may arrive while the actor's last call closes it.
-                self.dispatcher.switcher.remove(instance.recovery)
+                self.switcher.remove(recovery)
             if instance.loop is not None:
                 self.context.call_soon(partial(self._close_loop, instance))
 
@@ -523,8 +556,8 @@ class ActorExecutor:
         self._drop(instance, b"")
         if instance.loop is not None:
             instance.loop.kill()
-        if instance.executor is not None:
-            instance.executor.abandon(instance)
+        if instance.runner is not None:
+            instance.runner.abandon(instance)
 
     def release(self, actor: bytes) -> None:
         """Handle RELEASE_ACTOR: no recovery needs the objects of its killed incarnations."""
@@ -550,8 +583,8 @@ class ActorExecutor:
         self.context.call_soon(self._collect)
 
     def _collect(self) -> None:
-        if self.dispatcher.switcher is not None:
-            self.dispatcher.switcher.release_removed()
+        if self.switcher is not None:
+            self.switcher.release_removed()
         started = _now()
         gc.collect()
         self._gc_at = _now() + (_now() - started) * _GC_OVERHEAD_RATIO
@@ -601,12 +634,12 @@ class ActorExecutor:
             return
         if (error := next(filter(instance.is_crash, failure.leaves), None)) is None:
             return
-        if instance.shard is None:
+        if self.shard is None:
             label = f"background task {failure.name}"
             result = outcome.error(encode_exception(error, where=label, pid=os.getpid()))
             instance.crashes.crash(instance, label, error, result)
         elif failure.info is not None and failure.info.key is not None:
-            instance.shard.unload_in_turn(instance.shard.activations.find(failure.info.key))
+            self.shard.unload(failure.info.key)
 
     def _exit(self, instance: Instance, label: str, error: SystemExit) -> None:
         """End an actor after exit_actor() or sys.exit(). A nonzero status counts as a crash."""
@@ -664,32 +697,32 @@ class ActorExecutor:
         An async hook is only started, on the actor's own loop. This method then returns that loop,
         which calls `then` after the hook.
         """
-        executor = instance.executor
-        if instance.recovery is not None and instance.value is not None:
+        runner = instance.runner
+        if (recovery := recovery_of(instance)) is not None and instance.value is not None:
             with self._switched_to(instance):
-                instance.recovery.before_exit()
+                recovery.before_exit()
         running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.info)
         value = _take_value(instance)
         hook: Any = getattr(value, "__ray_shutdown__", None)
 
-        def stop_executor() -> None:
-            if isinstance(executor, GroupLoops):
-                executor.close()
-            elif executor is self.threads:
+        def stop_runner() -> None:
+            if isinstance(runner, GroupLoops):
+                runner.close()
+            elif runner is self.threads:
                 self.threads.abandon(instance)
 
         def ended(error: BaseException | None) -> None:
             if error is not None:
                 self.context.report_failure(running.name, error)
-            stop_executor()
+            stop_runner()
             if then is not None:
                 then()
 
-        if isinstance(executor, EventLoop | GroupLoops) and inspect.iscoroutinefunction(hook):
-            loop = executor.default if isinstance(executor, GroupLoops) else executor
+        if isinstance(runner, EventLoop | GroupLoops) and inspect.iscoroutinefunction(hook):
+            loop = runner.default if isinstance(runner, GroupLoops) else runner
             loop.start_hook(_await_hook(hook), running, ended)
             return loop
-        stop_executor()
+        stop_runner()
         with self.calls.entered(running):
             try:
                 if hook is not None and inspect.iscoroutine(result := instance.on_loop(hook)()):
@@ -740,10 +773,10 @@ def _take_value(instance: Instance) -> Any:
     return value
 
 
-def _recovery_of(instance: Instance) -> Recovery:
-    if instance.recovery is None:
+def _require_journal(instance: Instance) -> Recovery:
+    if (recovery := recovery_of(instance)) is None:
         raise errors.UserError(f"{instance.description} has no journal: set its option recovery")
-    return instance.recovery
+    return recovery
 
 
 @contextmanager

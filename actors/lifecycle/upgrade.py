@@ -2,16 +2,14 @@
 
 __zray_upgrade__ saves the state and ends the incarnation. The caller's next call,
 __zray_upgrade_failure__, therefore reaches the incarnation that knows the result. An async or
-threaded actor first comes to rest (quiescence.py).
+threaded actor first comes to rest (methods/quiescence.py).
 """
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import sys
 import time
-from functools import partial
 
 from msgspec.structs import replace
 
@@ -24,11 +22,10 @@ from zray.serialization.exception_fields import one_line
 from zray.session.routes import ActorRoute
 
 from ..execution_context import ExecutionContext
-from .code_changes import Reload
-from .handover import Handover, save_state
-from .instance import Instance
-from .quiescence import NotUpgradableError, Quiescence
-from .unfinished_work import finish_tasks, warn_of_cancelled
+from ..methods.code_changes import Reload
+from ..methods.executor import NotQuiescentError
+from ..methods.instance import Instance
+from .state_transfer import StateTransfer
 
 _SUBMISSIONS_WAIT_S = 5.0
 """The longest wait of the old process for the tasks and calls that it has submitted."""
@@ -50,51 +47,33 @@ class Upgrades:
 
     def __init__(self, context: ExecutionContext) -> None:
         self._context = context
-        self._handovers: dict[Instance, Handover] = {}
+        self._transfers: dict[Instance, StateTransfer] = {}
 
     # -- The system methods ----------------------------------------------------------------------
 
     def begin(self, instance: Instance, spec: UpgradeSpec) -> str:
         """Implement __zray_upgrade__. Return the reason if the actor cannot be upgraded."""
-        recovery, changes = instance.recovery, instance.code_changes
+        executor, changes = instance.executor, instance.code_changes
         groups = {each.concurrency_group for each in spec.methods.values()}
         if unknown := groups - instance.mailbox.groups.keys():
             return f"it has no concurrency group {min(unknown)!r}, and an upgrade keeps its options"
-        is_recovering = recovery is not None and (not recovery.is_restored or recovery.log.is_rerun)
-        if is_recovering or self.failure(instance, spec.request) is not None:
-            return ""  # The caller asks for the result, and tries again if there is none.
-        if instance.shard is not None and (obstacle := instance.shard.pauses.describe_open_calls()):
-            return f"{obstacle}. Upgrade again later, or end that call with zray.kill() of its key"
         revision = 1 + (instance.version.revision if instance.version else 0)
         change = changes.to(NEW, upgrade=spec, revision=revision, failure="", is_pending=True)
-        if recovery is None:
-            try:
-                change = self._hand_over(instance, change, spec.drain_timeout_s)
-            except NotUpgradableError as error:
-                return str(error)
-            except errors.ZrayError as error:
-                advice = "Create attributes that can't be pickled in __zray_start__"
-                return f"its state can't be saved: {error}. {advice}"
-        else:
-            finish = partial(finish_tasks, instance.value, spec.drain_timeout_s)
-            unfinished = () if instance.loop is None else instance.loop.call(finish)
-            if recovery.parts.checkpointer.encode() is None:
-                return str(recovery.parts.checkpointer.failure)
-            warn_of_cancelled(instance.description, unfinished)
+        is_repeat = self.failure(instance, spec.request) is not None
+        try:
+            if is_repeat or not executor.quiesce(instance, spec.drain_timeout_s):
+                return ""  # The caller asks for the result, and tries again if there is none.
+            if (saved := executor.save(instance, spec.drain_timeout_s)) is not None:
+                if saved.failure:
+                    change = change._replace(stage=ROLLBACK, failure=_reason(saved.failure))
+                self._transfers[instance] = StateTransfer(self._context, instance, saved)
+        except NotQuiescentError as error:
+            return str(error)
+        except errors.ZrayError as error:
+            advice = "Create attributes that can't be pickled in __zray_start__"
+            return f"its state can't be saved: {error}. {advice}"
         changes.next = change
         return ""
-
-    def _hand_over(self, instance: Instance, change: CodeChange, timeout_s: float) -> CodeChange:
-        """Save the state of an actor without a journal, and return the change that follows."""
-        if instance.mailbox.is_serial:
-            saved = save_state(instance, instance.transient)
-        else:
-            saved = (quiescence := Quiescence(self._context, instance, timeout_s)).run()
-            instance.has_started = False  # Its __ray_shutdown__ has run.
-            if failure := _reason(quiescence.failure):
-                change = change._replace(stage=ROLLBACK, failure=failure)
-        self._handovers[instance] = Handover(self._context, instance, saved)
-        return change
 
     @staticmethod
     def failure(instance: Instance, request: bytes) -> str | None:
@@ -143,18 +122,16 @@ class Upgrades:
 
     def stop(self, instance: Instance) -> None:
         """Let an ended instance release its sockets and files, which the next one may need."""
-        recovery = instance.recovery
-        with contextlib.nullcontext() if recovery is None else recovery.parts.outside_journal():
-            try:
-                if instance.has_started:
-                    instance.stop_started()
-                if instance.loop is not None:
-                    instance.loop.close()
-            except BaseException as error:
-                self._context.report_failure(f"{instance.class_name}.__ray_shutdown__", error)
-            instance.value = instance.construction = None
-            instance.methods.clear()
-            gc.collect()
+        try:
+            if instance.has_started:
+                instance.stop_started()
+            if instance.loop is not None:
+                instance.loop.close()
+        except BaseException as error:
+            self._context.report_failure(f"{instance.class_name}.__ray_shutdown__", error)
+        instance.value = instance.construction = None
+        instance.methods.clear()
+        gc.collect()
 
     def request_reload(self, instance: Instance, change: CodeChange, *, has_served: bool) -> None:
         """Ask the node to restart an ended incarnation. The node may then kill this process."""
@@ -165,20 +142,21 @@ class Upgrades:
         runtime.sender.flush()
         if has_served and not context.shared:
             self._await_submissions(instance, len(own_calls))
-        handover, pins = self._handovers.pop(instance, None), list[bytes]()
-        if handover is not None:
-            change = change._replace(handover=handover.pack(self._own_calls(instance)))
+        transfer, pins = self._transfers.get(instance), list[bytes]()
+        if transfer is not None:
+            change = change._replace(handover=transfer.pack(self._own_calls(instance)))
+            del self._transfers[instance]
             # The next incarnation drops duplicates. One number for each caller could not say that
             # an overtaken call, such as that of a timer, has not started.
             started = {}
-            pins = [ref.id for ref in handover.refs]
+            pins = [ref.id for ref in transfer.refs]
         if not instance.slots:  # The node keeps a dead worker's objects for the actors with a slot.
             instance.slots[process] = context.started_calls.open(instance.actor, process)
         sys.stdout.flush()
         sys.stderr.flush()
         runtime.sender.flush()
         runtime.receiver.drain_outbound(_DRAIN_S)
-        if handover is not None:
+        if transfer is not None:
             time.sleep(_REPORT_S)  # No journal could repeat a reply that the restart overtakes.
         fields = (change, started if has_served else None, pins, self._submissions() > 0)
         runtime.sender.notify(messages.ReloadActor(instance.actor, instance.incarnation, *fields))
@@ -188,7 +166,7 @@ class Upgrades:
         runtime, mailbox = self._context.runtime, instance.mailbox
 
         def has_started(number: int, route: ActorRoute) -> bool:
-            if instance.recovery is not None:
+            if instance not in self._transfers:
                 return False  # Its checkpoint has all of them.
             call = route.pending.get(number)
             return call is None or (

@@ -26,9 +26,10 @@ from zray.protocol import knobs, messages
 from zray.protocol.method_names import clear_parent_cache
 
 from ..actor_call import ActorCall
+from ..methods.batches import members_of
+from ..methods.instance import Instance
 from ..recovery.idempotency_keys import origin_of
-from .batches import members_of
-from .instance import Instance
+from ..recovery.recovery import recovery_of
 
 if TYPE_CHECKING:
     from .actor_executor import ActorExecutor
@@ -80,10 +81,10 @@ class DeadCallers:
         known = {*self.submitters(), *self._context.outbound.reply_cache.running}
         for instance in [*self._actors.instances.values()]:
             known.update(instance.slots, instance.mailbox.callers())
-            if instance.recovery is not None:
-                known.update(instance.recovery.callers())
-            if instance.shard is not None:
-                known.update(client for client, _number in [*instance.shard.open_calls.expected])
+            if (recovery := recovery_of(instance)) is not None:
+                known.update(recovery.callers())
+        if (shard := self._actors.shard) is not None:
+            known.update(client for client, _number in [*shard.open_calls.expected])
         ids = sorted(known - self._outliving)
         self._reported &= known
         self._interval_s = min(2 * self._interval_s, _POLL_S_MAX)
@@ -110,9 +111,8 @@ class DeadCallers:
         # A keeper's last message follows all its calls, so this check precedes that of the queue.
         gone -= context.outbound.kept_callers.keepers.keys()
         instances = [*self._actors.instances.values()]
-        for instance in instances:
-            if instance.shard is not None:
-                instance.shard.cancel_watches_of(gone)
+        if (shard := self._actors.shard) is not None:
+            shard.cancel_watches_of(gone)
         with context.dequeue_lock:
             gone -= self._with_unfinished_calls(instances)
             for instance in instances:
@@ -122,7 +122,7 @@ class DeadCallers:
                 context.runtime.session.outbox.disconnect(each)  # Its last message may be cut off.
             context.outbound.reply_cache.forget(gone)
         for instance in instances:
-            if (recovery := instance.recovery) is not None and gone & recovery.callers():
+            if (recovery := recovery_of(instance)) is not None and gone & recovery.callers():
                 self._actors.between_calls(instance, partial(recovery.forget, gone))
         clear_parent_cache()
 
@@ -131,9 +131,9 @@ class DeadCallers:
         callers: set[bytes] = set()
         for instance in instances:
             calls += instance.running_calls()
-            if instance.shard is not None:
-                calls += instance.shard.running()
-                callers.update(client for client, _number in instance.shard.open_calls.unfinished)
+        if (shard := self._actors.shard) is not None:
+            calls += shard.begun_calls()
+            callers.update(client for client, _number in shard.open_calls.unfinished)
         members = [each for call in calls for each in members_of(call)]
         keys = (each.target.idempotency_key for each in members if type(each.method) is bytes)
         callers.update(each.client for each in members)
@@ -148,8 +148,8 @@ class DeadCallers:
             if instance.ended:
                 return  # Its slots are free already.
             instance.mailbox.forget(gone)
-            if instance.shard is not None:
-                instance.shard.forget(gone)
+            if self._actors.shard is not None:
+                self._actors.shard.forget(gone)
             if instance.handed_over:
                 handed_over = instance.handed_over.items()
                 instance.handed_over = {

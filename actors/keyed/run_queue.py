@@ -1,0 +1,118 @@
+"""The run queue of a shard: its active keys, its turns, and the keys that may run next."""
+
+from __future__ import annotations
+
+import pickle
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+
+from ..actor_call import ActorCall
+from ..methods.instance import Instance
+from ..methods.mailbox import CallId
+from .fibers import Fibers
+from .interleaving import Interleaving
+from .open_calls import OpenCalls
+from .turn import UNLOAD, ActiveKey, LocalCall, Turn
+
+
+class RunQueue:
+    """The keys of one incarnation. `run` is the shard's loop, which takes them with next_key()."""
+
+    def __init__(
+        self,
+        instance: Instance,
+        fibers: Fibers,
+        open_calls: OpenCalls,
+        interleave: bool | None,
+        run: Callable[[], None],
+    ) -> None:
+        self._instance, self._fibers, self._open_calls = instance, fibers, open_calls
+        self._run = run
+        self.interleaving = Interleaving[Turn](interleave)
+        self.keys: OrderedDict[bytes, ActiveKey] = OrderedDict()
+        """The active keys, least recently used first."""
+        self.turns: dict[Turn, None] = {}
+        self.is_running = False
+        self.ready: OrderedDict[ActiveKey, None] = OrderedDict()
+        """The keys that may be able to start a turn."""
+        self.urgent: dict[ActiveKey, None] = {}
+        """The keys that another key may wait for, which go on during an exclusive wait."""
+
+    def run_soon(self) -> None:
+        self._fibers.hub.soon(self._run)
+
+    def make_ready(self, key: ActiveKey) -> None:
+        self.ready[key] = None
+        if self.interleaving.waits or key.last_awaited in self._open_calls.unfinished:
+            self.urgent[key] = None
+
+    def add_local(self, key: ActiveKey, local: LocalCall) -> None:
+        self.keys.move_to_end(key.packed)
+        key.local.append(local)
+        self.make_ready(key)
+        self.run_soon()
+
+    def unload_in_turn(self, key: ActiveKey) -> None:
+        """Evict an instance whose __ray_shutdown__ may wait."""
+        call = ActorCall(bytes(8), 0, b"", 1, UNLOAD, 1, pickle.dumps((), 5))
+        self.add_local(key, LocalCall(call))
+
+    def on_finished(self, key: ActiveKey, turn: Turn) -> None:
+        """Let a key start its next turn."""
+        turn.is_finished, key.turn, self._fibers.turn = True, None, None
+        del self.turns[turn]
+        with self._instance.lock:
+            key.mailbox.default.running.clear()
+        if key.local or key.mailbox.inbox:
+            self.make_ready(key)
+            return
+        if self.urgent:
+            self.urgent.pop(key, None)
+        if key.transient is None:
+            del self.keys[key.packed]
+
+    def turn_of(self, identity: CallId | None) -> Turn | None:
+        """Return the turn of a call that has started."""
+        for turn in self.turns if identity else ():
+            if any((each.client, each.number) == identity for each in turn.members):
+                return turn
+        return None
+
+    # -- Exclusive waits -------------------------------------------------------------------------
+
+    def may_run(self, key: ActiveKey, turn: Turn | None) -> bool:
+        interleaving = self.interleaving
+        if not interleaving.waits:
+            return True
+        if interleaving.option is None and key.last_awaited in self._open_calls.unfinished:
+            return True
+        return interleaving.may_run(turn, key.packed)
+
+    def mark_if_awaited(self, key: ActiveKey, call: ActorCall) -> None:
+        if call.target.is_awaited:
+            key.last_awaited = call.client, call.number
+            self.urgent[key] = None
+
+    def hurry(self, keys: Iterable[bytes]) -> None:
+        """Let these keys go on, because an exclusive wait needs them."""
+        active = self.keys
+        self.urgent.update((active[each], None) for each in keys if each in active)
+
+    def on_wait_ended(self) -> None:
+        if self._fibers.gated or self.ready:
+            if self.interleaving.waits:
+                self.urgent[next(reversed(self.interleaving.waits)).key] = None
+            self.run_soon()
+
+    def next_key(self) -> ActiveKey | None:
+        """Remove and return a key that may be able to start or resume a turn."""
+        if (interleaving := self.interleaving).waits and interleaving.is_exclusive:
+            while self.urgent:
+                key, _none = self.urgent.popitem()
+                if self.may_run(key, key.turn):
+                    self.ready.pop(key, None)
+                    return key
+            return None
+        if self._fibers.gated:
+            return next(iter(self._fibers.gated))
+        return self.ready.popitem(last=False)[0] if self.ready else None
