@@ -26,7 +26,8 @@ from zray.protocol import knobs, peer_messages
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.codec import encode
 from zray.protocol.ids import node_of
-from zray.protocol.peer_messages import NodeDetails
+from zray.protocol.link_packets import outbound_only_address
+from zray.protocol.peer_messages import BulkPort, NodeDetails
 from zray.protocol.roles import Role
 
 from .actor_manager.lease_enforcement import LeaseEnforcement
@@ -152,7 +153,7 @@ class Cluster:
         self.key_list_sharing = KeyListSharing(self, key_role)
         self.rejections = Rejections(self)
         self.relays = Relays(self, self._end_unread)
-        self.deferred_messages = DeferredMessages(self._catch_up)
+        self.deferred_messages = DeferredMessages(self.catch_up)
         self.gcs_service = GcsService(self)
         self.successors = Successors(self.membership, self.members, self.gcs_service.head)
 
@@ -208,7 +209,7 @@ class Cluster:
     @property
     def due_s(self) -> float:
         """The number of seconds until serve() is due, even if nothing becomes readable."""
-        if self.has_more or self.members.overflowed:
+        if self.has_more or self.members.overflowed or self.membership.commands:
             return 0.0
         due = (
             _PAUSED_POLL_S
@@ -329,6 +330,7 @@ class Cluster:
     def perform_membership(self) -> None:
         """Carry out the commands of the membership state machine."""
         membership = self.membership
+        membership.cluster_version = self.node.version.current
         dead_nodes: list[bytes] = []
         while membership.commands:
             command = membership.commands.pop(0)
@@ -366,7 +368,7 @@ class Cluster:
         self.actor_failover.finish_takeover()  # Not earlier, or a query would miss some actors.
         self.remote_objects.ownership_transfer.begin_failover()
 
-    def _catch_up(self, done: Callable[[], None]) -> None:
+    def catch_up(self, done: Callable[[], None]) -> None:
         """Call back once the node table is up to date."""
         self.gcs.session.catch_up("nodes", b"", done)
 
@@ -489,6 +491,9 @@ class Cluster:
         # This node may have dialled the peer by another address than it advertises.
         dialled = details.answers.encode()
         link = dialled if dialled in self.members.joining else address.encode()
+        if Role.NODE not in (role, self.role):  # No driver connects to the ports of another.
+            address = outbound_only_address(peer)
+            link, details.bulk = address.encode(), BulkPort(address, details.bulk.name)
         if peer not in self.members and not self._make_room(sender, link, role):
             self.inbox.end(sender.stream)  # The peer will try again.
             return
@@ -539,8 +544,9 @@ class Cluster:
                 peer, peer_messages.GcsLeader(*self.gcs_service.leader_tracker.fields)
             )
         self.remote_objects.node_joined(peer, details.bulk, member.key, role)
-        if role is Role.NODE:
+        if role is Role.NODE or self.role is not Role.NODE:
             self.actor_subscriptions.node_joined(peer)
+        if role is Role.NODE:
             self.spillback_handlers.node_joined(peer, details.load)
             self.lineage.node_joined(peer)
             self.journals.node_joined(peer)

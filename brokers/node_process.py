@@ -369,7 +369,7 @@ def _open_cluster_io(
         ipv6_names=":" in host,
         zero_copy_bytes_min=LINK_ZERO_COPY_BYTES_MIN,
     )
-    routes = Routes(router, dealers, address)
+    routes = Routes(router, dealers, address, is_driver=node.role is not Role.NODE)
     links = PeerLinks(node.node_id, routes, has_transfer_connection=bulk.has_connection_from)
     return ClusterIO(
         context=context,

@@ -25,6 +25,7 @@ from zray.protocol.ids import ActorId, NodeId, ProcessId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec, encode_handle
+from zray.protocol.version import VERSION_TOO_LOW
 
 from ..gcs import commands as gcs_commands
 from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_key
@@ -32,7 +33,6 @@ from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.permissions import may_issue
 from ..gcs.records import ActorRecord, new_job
 from ..lineage.local_tables import STATES
-from ..peers.membership import UNLINKABLE
 from ..processes.futures import Future
 from ..processes.jobs import JOB_VARIABLE
 from .session import REQUEST_TIMEOUT_S, GcsSession
@@ -51,6 +51,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
+_NAME_RELEASE_S = 8.0
+"""The time that the GCS may need, beyond a lease, to free the names of a dead node."""
 _RETRY_S = 0.1
 """The delay before retrying a name that a dead actor is about to free."""
 
@@ -135,7 +137,8 @@ class GcsTables:
     async def _claim_name(self, record: dict[str, Any]) -> bool:
         """Register a record, and retry while a dead actor has its name."""
         loop, remote = self._node.loop, self._cluster.remote_actors
-        deadline = loop.now + REQUEST_TIMEOUT_S
+        began = loop.now
+        deadline = began + REQUEST_TIMEOUT_S
         while (holder := await self.request(gcs_commands.ActorRegister(record))) is not None:
             if loop.now >= deadline:
                 return False
@@ -143,9 +146,10 @@ class GcsTables:
                 if holder and await remote.at_owner_node(holder, remote.incarnations):
                     return False
             except errors.ActorUnavailableError as error:
-                if error.reason != UNLINKABLE:
+                if error.reason != VERSION_TOO_LOW:
                     raise
-                return False  # The holder's node has outlived a lease, so it is alive.
+                # Without a link, only a holder that outlives its lease is known to be alive.
+                deadline = began + self._cluster.membership.lease_s + _NAME_RELEASE_S
             await loop.sleep(_RETRY_S)
         return True
 
@@ -253,8 +257,6 @@ class GcsTables:
         packed = await self.request(gcs_commands.ActorLookup(actor))
         if packed is None or (record := ActorRecord.unpack(packed)).state == "dead":
             return None
-        if self._is_unreachable(cluster.membership.owner_node_of(actor)):
-            raise errors.ClusterError(_OTHER_DRIVER_TEXT.format(name=name))
 
         async def hold(owner_node: NodeId, actor: ActorId) -> int:
             # The reference precedes the query, so that an actor that is reported alive stays alive.
@@ -264,11 +266,6 @@ class GcsTables:
 
         is_alive = await cluster.remote_actors.at_owner_node(actor, hold)
         return (actor, dict(record.options)) if is_alive else None
-
-    def _is_unreachable(self, owner_node: NodeId) -> bool:
-        """Return whether both nodes belong to remote drivers, which have no link to each other."""
-        row = self._cluster.membership.living.get(owner_node)
-        return row is not None and Role.NODE not in (row.role, self._node.role)
 
     async def actor_names(self, namespace: str | None) -> list[list[str]]:
         return [
@@ -371,10 +368,3 @@ class GcsTables:
                 cause = f"the GCS lost its tables, and gave the name to actor {holder.hex()}"
                 _log.warning(f"actor {actor.hex()} ends: {cause}")
                 self._node.actor_manager.kill(actor, cause, no_restart=True, lost=True)
-
-
-_OTHER_DRIVER_TEXT = (
-    "actor {name!r} was made by another remote driver, and remote drivers do not reach"
-    ' each other: make it with lifetime="detached", or from a task, so that it belongs to'
-    " a node of the cluster. If that driver has just died, try again once its lease has expired"
-)

@@ -60,10 +60,6 @@ class Ownership:
         self._resolve, self._drop_if_unreferenced = resolve, drop_if_unreferenced
         self.successors: dict[NodeId, NodeId] = {}
         """The successor of each dead node whose failover has begun, which may be this node."""
-        self.unlinkable: set[NodeId] = set()
-        """The other remote drivers whose objects this remote driver has met. They count as lost."""
-        self.unlinkable_outcome = b""
-        """The error for such an object."""
         self.undecided: set[NodeId] = set()
         """The lost nodes that may still reconnect or get a successor."""
         self._unreported: dict[NodeId, set[NodeId]] = {}
@@ -113,7 +109,7 @@ class Ownership:
         """Ask the owner node for a foreign object that a local process is waiting for."""
         directory, owner_node = self._directory, self.owner_node(object_id)
         if owner_node in directory.lost_nodes and owner_node not in self.undecided:
-            directory.commands.append(Locate(process, object_id, self._lost_outcome(object_id)))
+            directory.commands.append(Locate(process, object_id, directory.owner_node_died_outcome))
             return
         directory.add_waiter(process, object_id, entry, purpose)
         if owner_node in directory.lost_nodes:
@@ -144,7 +140,7 @@ class Ownership:
             if owner_node in self.undecided:
                 _forget_value(entry)
                 return True
-            self._resolve(object_id, entry, self._lost_outcome(object_id))
+            self._resolve(object_id, entry, self._directory.owner_node_died_outcome)
             return False
         directory.commands.append(CopyDropped(object_id))
         if not store_full:
@@ -160,12 +156,6 @@ class Ownership:
         return [
             (object_id, entry) for object_id, entry in entries if self.owner_node(object_id) == node
         ]
-
-    def _lost_outcome(self, object_id: ObjectId) -> bytes:
-        """Return the error for an object whose owner node is lost."""
-        if self.owner_node(object_id) in self.unlinkable:
-            return self.unlinkable_outcome
-        return self._directory.owner_node_died_outcome
 
     def owner_reconnected(self, node: NodeId) -> None:
         """Restore this node's references and requests at an owner node that has reconnected."""
@@ -185,7 +175,7 @@ class Ownership:
             if self.owner_node(object_id) in self.undecided:
                 _forget_value(entry)
             else:
-                self._resolve(object_id, entry, self._lost_outcome(object_id))
+                self._resolve(object_id, entry, self._directory.owner_node_died_outcome)
 
     def abandon(self, node: NodeId) -> None:
         """Fail the objects of a lost node that has no successor and will not reconnect."""
@@ -194,7 +184,7 @@ class Ownership:
         for object_id, entry in self._owned_by(node):
             self._directory.attempts.settle(object_id, entry)
             if entry.outcome is None and entry.pulling is None:
-                self._resolve(object_id, entry, self._lost_outcome(object_id))
+                self._resolve(object_id, entry, self._directory.owner_node_died_outcome)
             self._drop_if_unreferenced(object_id, entry)
 
     # -- failover to another node ----------------------------------------------------------------

@@ -82,8 +82,7 @@ class OwnershipTransfer:
         """Handle the loss of a node. Call this before the directory's node_lost()."""
         self._lost[node] = _LostNode(self._loop.now)
         self._ownership.report_complete(node, self._ownership.in_failover)
-        has_owner = self._membership.has_live_owner(node, self._cluster.gcs_service.head())
-        if has_owner and node not in self._ownership.unlinkable:
+        if self._membership.has_live_owner(node, self._cluster.gcs_service.head()):
             self._ownership.undecided.add(node)
 
     @property

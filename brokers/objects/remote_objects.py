@@ -22,8 +22,8 @@ from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, ObjectId, node_of
 from zray.protocol.purposes import PULLED, Purpose
 from zray.protocol.roles import Role
+from zray.protocol.version import VERSION_TOO_LOW
 
-from ..peers.membership import UNLINKABLE
 from ..processes.loop import SWEEP_S
 from ..processes.outcomes import error_outcome
 from ..transfer import commands as transferring
@@ -116,12 +116,6 @@ class RemoteObjects:
         directory.all_copies_lost_outcome = error_outcome(
             errors.ObjectLostError("every node that had this object is gone")
         )
-        directory.ownership.unlinkable_outcome = error_outcome(
-            errors.ObjectLostError(
-                f"this object is out of reach: {UNLINKABLE}. Let a task or an actor create the"
-                " object, or pass the reference in a list to a task that returns its value"
-            )
-        )
         cluster.members.on(peer_messages.AddRef, self.on_add_ref)
         cluster.members.on(peer_messages.AddRefAck, self.on_add_ref_ack)
         cluster.members.on(peer_messages.RemoveRef, self.on_remove_ref)
@@ -193,7 +187,6 @@ class RemoteObjects:
         }
         named.update(map(node_of, directory.entries))
         directory.lost_nodes &= named
-        directory.ownership.unlinkable &= named
         self._prune_at = len(directory.lost_nodes) + _PRUNE_STEP
 
     def tick(self) -> None:
@@ -211,9 +204,10 @@ class RemoteObjects:
             if not self.ownership_transfer.must_keep_refs(node):
                 del self._dying[node]
                 self._directory.process_died(node)
-        for node in [*filter(self._membership.cannot_link, self._pending_messages)]:
-            self._directory.ownership.unlinkable.add(node)
-            self.node_lost(node)
+        for node in sorted({*self._pending_messages, *self._directory.ownership.undecided}):
+            self._membership.want_link(node, now)  # The node table may have lacked it at first.
+            if self._membership.needs_raise(node):
+                self._refuse_requests(node)
         for node in [
             node
             for node, early in self._pending_messages.items()
@@ -227,6 +221,14 @@ class RemoteObjects:
         for object_id in self._deferred_pulls.take_failed(now, self._is_connecting):
             self._pull_failed(object_id, "the nodes that have it can't be reached")
         self._serve_expected()
+
+    def _refuse_requests(self, node: NodeId) -> None:
+        """Fail the current requests to an owner node that this one can reach only after a raise."""
+        if node in self._pending_messages:
+            self.node_lost(node)  # The barrier must not wait for it.
+        self.ownership_transfer.node_lost(node)  # The wait for it to connect starts again.
+        error = errors.ObjectLostError(f"this object is out of reach: {VERSION_TOO_LOW}")
+        self._directory.fail_requests_to(node, error_outcome(error))
 
     def _serve_expected(self) -> None:
         for object_id in [each for each in self._expected if not self._is_expected(each)]:
@@ -252,6 +254,7 @@ class RemoteObjects:
         early = self._pending_messages.get(node)
         if early is None:
             early = self._pending_messages[node] = _PendingMessages(self._loop.now)
+            self._membership.want_link(node, self._loop.now)
         early.messages.append((header, payloads))
         return True
 
@@ -451,6 +454,8 @@ class RemoteObjects:
         self._sources[object_id] = tuple(command.sources)
         known = [self.peers[node] for node in command.sources if self._is_source(node)]
         if not known and any(map(self._is_connecting, command.sources)):
+            for node in command.sources:
+                self._membership.want_link(node, self._loop.now)
             self._deferred_pulls.defer(command, self._loop.now)
             return
         self.bulk.pull(object_id, command.nbytes, known, purpose)

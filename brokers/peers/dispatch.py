@@ -11,7 +11,15 @@ from typing import TYPE_CHECKING
 from zray import errors
 from zray.net.peer_router import LinkMessage, Payload, Sender
 from zray.protocol.codec import name_of
-from zray.protocol.peer_messages import FromWorker, GcsRaft, Refused, Relay, Request, ToWorker
+from zray.protocol.peer_messages import (
+    FromWorker,
+    GcsRaft,
+    Query,
+    Refused,
+    Relay,
+    Request,
+    ToWorker,
+)
 from zray.protocol.roles import Role, may_claim
 
 from .relay import RELAY
@@ -22,6 +30,7 @@ if TYPE_CHECKING:
 
 _RELAYED = frozenset((Relay, GcsRaft, ToWorker, FromWorker))
 """The messages that need no full iteration, unless their handler marks the loop as dirty."""
+_NO_QUERIES = "a gateway may not query a remote driver"
 
 
 def handle(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Payload]) -> None:
@@ -72,6 +81,10 @@ def _dispatch(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Pa
             if not may_claim(sender.role, member.role):
                 raise RoleError(f"the key of a {sender.role} speaks for a {member.role}")
             check_role(message, member.role, peer)
+            is_gateway_at_driver = member.role is Role.GATEWAY and cluster.role is not Role.NODE
+            if is_gateway_at_driver and isinstance(message, Query):
+                members.send(peer, Refused(request=message.request, error=_NO_QUERIES))
+                return
         if kind not in members.handlers:
             text = f"this node has no component for {name_of(kind)}"
             if isinstance(message, Request):

@@ -5,6 +5,8 @@ that it has no link to. A node that the table declares dead is lost even if its 
 and that incarnation is never admitted again. A lost link alone is not a death. The table also names
 each dead node's successor, which becomes the owner node of its objects and actors.
 
+A remote driver dials another one only on demand (want_link()), and then as it dials a full node.
+
 If this node cannot renew its lease for the fencing time (brokers/gcs/fencing_time.py), its actors
 are paused, because other nodes may be about to replace them. The node ends its incarnation when the
 GCS declares it dead, or when the whole lease and then the grace period have passed. That time
@@ -19,7 +21,9 @@ from msgspec import Struct
 
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S_MIN
+from zray.protocol.link_packets import outbound_only_address
 from zray.protocol.roles import Role
+from zray.protocol.version import DRIVER_LINKS_VERSION
 
 from ..gcs.fencing_time import fencing_s
 
@@ -29,9 +33,6 @@ drift of 1 % and the time to stop a process. It grows in proportion for a longer
 
 _STALL_S = 1.0
 """A longer gap between two ticks means that this process was stalled."""
-
-UNLINKABLE = "another remote driver owns it, and two remote drivers are not connected"
-"""The reason why an actor or an object is out of reach. See Membership.cannot_link()."""
 
 REDIAL_S = 1.0
 """The interval between two attempts to reach a live node."""
@@ -85,7 +86,7 @@ class NodeRow(Struct, frozen=True):
         incarnation: the number of the incarnation, starting at 1.
         address: the address for peer links, "tcp://HOST:PORT".
         alive: if False, this incarnation and all earlier ones are permanently dead.
-        role: the node's role. Clients and gateways are not dialled; they dial the full nodes.
+        role: the node's role. A full node dials no client or gateway; they dial it.
         successor: for a dead node, the node that has taken it over, or b"".
         lease_s: the length of this incarnation's lease.
         grace_s: the time for which the node tries to renew an expired lease.
@@ -139,6 +140,10 @@ class Membership:
         self._ticked_at = float("-inf")
         self._grace_used_s = 0.0
         self._dial_at: dict[NodeId, float] = {}
+        self._wanted: set[NodeId] = set()
+        """The live clients to which this remote driver needs a link."""
+        self.cluster_version = 0
+        """The cluster version, or 0 while it is unknown."""
         self.must_end = False
         """Whether this incarnation must end."""
 
@@ -151,6 +156,7 @@ class Membership:
         for row in rows:
             self.table_changed(row, now)
         self._dial_at = {node: at for node, at in self._dial_at.items() if node in self.living}
+        self._wanted &= self.living.keys()
 
     def table_changed(self, row: NodeRow, now: float) -> None:
         """Apply one row: a node has joined, rejoined or died."""
@@ -176,7 +182,8 @@ class Membership:
                 self._end("the GCS has declared it dead")
             return
         if before is not None and row.node not in self.linked:
-            self._stop_dialling(before.address)
+            self._stop_dialling(self._address_to_dial(before))
+        self._wanted.discard(row.node)
         if self.linked.get(row.node, row.incarnation + 1) <= row.incarnation:
             self.commands.append(DropMember(row.node, "the GCS has declared it dead"))
         self._record_successor(row)
@@ -236,6 +243,7 @@ class Membership:
         self.living.pop(node, None)
         self.dead_incarnations.pop(node, None)
         self._dial_at.pop(node, None)
+        self._wanted.discard(node)
         self.successors.pop(node, None)
         self._represented.clear()
         self.commands.append(ForgetNode(node))
@@ -263,6 +271,7 @@ class Membership:
         self._addresses.pop(node, None)
         if node in self.living:
             self._dial_at[node] = now + REDIAL_S
+            self.want_link(node, now)  # The other driver may have been the one that dialled.
 
     @property
     def is_fully_linked(self) -> bool:
@@ -274,19 +283,46 @@ class Membership:
         """Return whether a node is alive but has no link to this one."""
         return node in self.living and node not in self.linked
 
-    def cannot_link(self, node: NodeId) -> bool:
-        """Return whether this node and another live one are both clients or gateways."""
-        rows = self.living.get(self.own), self.living.get(node)
-        return node != self.own and all(row and row.role is not Role.NODE for row in rows)
+    def want_link(self, node: NodeId, now: float) -> None:
+        """Keep a link to another remote driver from now on. Any other node needs no request."""
+        if self._is_on_demand(node):
+            self._wanted.add(node)
+            self._dial(node, now)
+
+    def may_be_new_driver(self, node: NodeId) -> bool:
+        """Return whether this remote driver knows nothing of a node, not even from a handshake."""
+        own = self.living.get(self.own)
+        is_known = node in self.living or node in self.dead_incarnations or node in self.linked
+        return own is not None and own.role is not Role.NODE and not is_known
+
+    def needs_raise(self, node: NodeId) -> bool:
+        """Return whether the cluster version is too low for a link to a live node."""
+        is_too_low = 0 < self.cluster_version < DRIVER_LINKS_VERSION
+        return is_too_low and node not in self.linked and self._is_on_demand(node)
+
+    def _is_on_demand(self, node: NodeId) -> bool:
+        """Return whether a node is a live client, and this one is another client or a gateway.
+
+        No driver dials a gateway, which has no actors and is no source of objects.
+        """
+        own, other = self.living.get(self.own), self.living.get(node)
+        if own is None or other is None or own is other:
+            return False
+        return own.role is not Role.NODE and other.role is Role.CLIENT
+
+    def _address_to_dial(self, row: NodeRow) -> str:
+        return outbound_only_address(row.node) if row.node in self._wanted else row.address
 
     def _dial(self, node: NodeId, now: float) -> None:
         row = self.living[node]
         if node == self.own or node in self.linked or now < self._dial_at[node]:
             return
-        if row.role is not Role.NODE or row.address in self._addresses.values():
+        address = self._address_to_dial(row)
+        is_wanted = node in self._wanted and self.cluster_version >= DRIVER_LINKS_VERSION
+        if not (row.role is Role.NODE or is_wanted) or address in self._addresses.values():
             return
         self._dial_at[node] = now + REDIAL_S
-        self.commands.append(Dial(node, row.address))
+        self.commands.append(Dial(node, address))
 
     def _stop_dialling(self, address: str) -> None:
         """Stop dialling an address, unless a live node uses it."""

@@ -103,11 +103,11 @@ class Rejections:
         why = self._banned.get((sender.peer, sender.key), "") or self._mismatch(details.release)
         if not why and not may_claim(sender.role, claimed):
             why = f"its key is that of a {sender.role}, and it comes as a {claimed}"
-        known = self._members.get(details.node)
+        known = self._members.get(details.node) or self._cluster.membership.living.get(details.node)
         if not why and known is not None and known.role is not claimed:
             why = f"its name is that of a {known.role}"
-        if not why and claimed is not Role.NODE and self._cluster.role is not Role.NODE:
-            why = "clients and gateways know nodes only"
+        if not why and Role.NODE not in (claimed, self._cluster.role):
+            why = self._refusal_of_driver(details)
         address = details.address
         if not why and is_outbound_only(address) and address != outbound_only_address(sender.peer):
             why = "its address is that of another node"
@@ -115,6 +115,13 @@ class Rejections:
             self._inbox.reject(sender, why)
             raise RoleError(f"{sender.peer.hex()} is refused: {why}")
         return claimed
+
+    def _refusal_of_driver(self, details: peer_messages.NodeDetails) -> str:
+        """Return why this remote driver refuses a link to another one, or ""."""
+        if details.role is self._cluster.role is Role.GATEWAY:
+            return "a gateway has no links to other gateways"
+        is_own_name = details.bulk.name.startswith(details.node)
+        return "" if is_own_name else "its name for transfers is that of another node"
 
     def _mismatch(self, theirs: Release) -> str:
         """Return why a peer's release cannot work with this node, or ""."""

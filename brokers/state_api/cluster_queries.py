@@ -60,10 +60,12 @@ def all_nodes(node: Node) -> list[NodeId]:
     cluster = node.cluster
     if cluster is None:
         return [node.node_id]
-    # Remote drivers are not connected to each other, so only full nodes query them.
     living = cluster.membership.living.items()
     nodes = {each for each, row in living if row.role is Role.NODE}
-    return [node.node_id, *sorted({*cluster.members, *nodes} - {node.node_id})]
+    # Remote drivers link to each other only on demand, so only full nodes query them.
+    is_full = node.role is Role.NODE
+    nodes.update(cluster.members if is_full else (each.node for each in cluster.members.nodes))
+    return [node.node_id, *sorted(nodes - {node.node_id})]
 
 
 async def _query_all(

@@ -23,7 +23,7 @@ SHARED = (
     *("tests.leaks", "tests.leases", "tests.printed", "tests.tiers", "tests.waiting"),
 )
 """Helper modules that end-to-end tests may import. The rule applies to them too."""
-ADAPTERS = ("tests.probes", "tests.shared_nodes")
+ADAPTERS = ("tests.last_release", "tests.probes", "tests.shared_nodes")
 INTERNAL_ATTRIBUTES = ("client", "key", "batches", "check_session", "travel_in", "next_keys")
 """Attributes of refs that are internal although they have no leading underscore."""
 RAY_ATTRIBUTES = (

@@ -322,46 +322,6 @@ def test_a_remote_driver_connects_over_ipv6(place: Place) -> None:
         assert zray.get(_made.remote(1 << 20), timeout=30).nbytes == 8 << 20
 
 
-SHARES = """
-import sys, zray
-zray.init(sys.argv[1], keys=sys.argv[2], namespace="shared")
-
-@zray.remote(num_cpus=0)
-class Box:
-    def keep(self, values): self.values = values
-    def take(self): return self.values
-
-@zray.remote(num_cpus=0)
-class Own:
-    def ping(self): pass
-
-box = Box.options(name="box", lifetime="detached").remote()
-zray.get(box.keep.remote([zray.put(bytes(2_000_000)), Own.remote()]))
-print("stored", flush=True)
-sys.stdin.readline()
-"""
-
-
-def test_what_another_remote_driver_owns_fails_with_the_reason_and_a_remedy(
-    place: Place, nodes: Cluster, connect: Callable[..., Any]
-) -> None:
-    assert nodes.keys is not None
-    other = place.launch(SHARES, address_of(nodes), nodes.keys, embedded=True)
-    assert line_of(other) == "stored"
-    connect(namespace="shared")
-    ref, actor = zray.get(zray.get_actor("box").take.remote())
-    for each in (ref, _identity.remote(ref)):
-        with pytest.raises(errors.ObjectLostError, match="two remote drivers are not connected"):
-            zray.get(each, timeout=60)
-    read = zray.remote(lambda refs: zray.get(refs[0]))
-    assert zray.get(read.remote([ref]), timeout=60) == bytes(2_000_000)
-    with pytest.raises(errors.ActorError, match="two remote drivers are not connected"):
-        zray.get(actor.ping.remote(), timeout=60)
-    with pytest.raises(errors.ActorUnavailableError, match="two remote drivers are not connected"):
-        zray.kill(actor)
-    other.communicate("\n", timeout=60)
-
-
 HOLDS_A_NAME = """
 import sys, zray
 zray.init(sys.argv[1], keys=sys.argv[2], namespace="shared")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.mutants.driver_links import DRIVER_LINKS
 from tests.mutants.durable import DURABLE
 from tests.mutants.failover import HOMES
 from tests.mutants.fast_paths import SHORT_WAYS
@@ -264,6 +265,7 @@ FAULTS = (
         _LOG + "test_overwritten_entries_and_the_last_vote_are_recovered",
     ),
     *RECOVERY,
+    *DRIVER_LINKS,
     *DURABLE,
     *HOMES,
     *VOTERS,

@@ -215,3 +215,48 @@ def test_a_node_at_its_hard_file_limit_refuses_a_peer_and_keeps_running(hosts):
     assert "limit of open files" in " ".join(output.split())
     assert head.python(COUNT).wait() == "1"
     assert "refused a peer" in head.run("zray-node status")
+
+
+SERVES = """
+    import select, zray
+
+    class Echo:
+        def echo(self, data):
+            return data
+
+    embedded = zray.embed(namespace="shop")
+    embedded.serve("echo", Echo())
+    print("serving")
+    while select.select([embedded], [], []):
+        embedded.process()
+"""
+
+ECHOES = """
+    import os, select, sys, zray
+    zray.init(namespace="shop")
+    echo = zray.get_actor("echo")
+    for turn in range(10**9):
+        is_last = bool(select.select([sys.stdin], [], [], 0)[0])
+        values = [os.urandom(size) for size in [1000] * 50 + [5_000_000]]
+        assert zray.get([echo.echo.remote(each) for each in values]) == values
+        print(f"turn {turn} is done")
+        if is_last:
+            break
+"""
+
+
+def test_two_drivers_behind_nat_that_reach_different_nodes_call_each_other(hosts):
+    head, worker = hosts.add("head"), hosts.add("worker")
+    one, two = hosts.add("one", behind_nat=True), hosts.add("two", behind_nat=True)
+    head.start_head("--lease-s", "30")
+    worker.join(head)
+    for laptop, node in (one, head), (two, worker):
+        laptop.connect(head)
+        laptop.env["ZRAY_ADDRESS"] = f"zray://{node.address}:{PORT}"
+        laptop.firewall(f"ip saddr {node.address} tcp sport {PORT} accept", "meta l4proto tcp drop")
+    one.python(SERVES).expect("serving")
+    caller = two.python(ECHOES)
+    for host in one, worker, two:
+        next_turn(caller)
+        assert host.reset_connections()
+    finish(caller)

@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 from tests.sim.memory import View
 from tests.sim.network import Connection
+from zray.brokers.transfer.commands import SendOnLink
 from zray.brokers.transfer.io_thread import TransferThread, _Loop, _Queues
 from zray.brokers.transfer.manager import TICK_S, TransferManager
 from zray.net.transfer_ports import Received
 from zray.protocol.ids import node_of
+from zray.protocol.link_packets import is_outbound_only
 
 if TYPE_CHECKING:
     from tests.sim.member import SimMember
@@ -60,6 +62,8 @@ class SimTransferSockets:
         self.own = own
         self._inbound: deque[tuple[bytes, bytes, _Data | None]] = deque()
         self._connections: dict[bytes, Connection] = {}
+        self._on_link: set[bytes] = set()
+        """The peers whose messages take the peer link, because one side has no port."""
         self.shortage = ""
         self.lane_counts: dict[str, int] = {}
         self.endpoint, self.port = "tcp://sim:2", 2
@@ -69,9 +73,11 @@ class SimTransferSockets:
         """Always false: there are no real connections to close."""
 
     def connect(
-        self, peer: bytes, _endpoint: str, _server_key: bytes = b"", _plain: int = 0
+        self, peer: bytes, endpoint: str, _server_key: bytes = b"", _plain: int = 0
     ) -> None:
-        if peer not in self._connections:
+        if is_outbound_only(endpoint) or is_outbound_only(self.node.cluster.inbox.address):
+            self._on_link.add(peer)
+        elif peer not in self._connections:
             self._connections[peer] = self._open(peer)
 
     def _open(self, peer: bytes) -> Connection:
@@ -102,12 +108,17 @@ class SimTransferSockets:
             self._connections[peer] = self._open(peer)
 
     def on_link(self) -> list[bytes]:
-        return []
+        return sorted(self._on_link)
+
+    def _detour(self, peer: bytes, header: bytes, chunk: memoryview | None) -> None:
+        self.bulk._queues.events.append(SendOnLink(peer, header, chunk))
+        self.node.loop.wakeup.set()
 
     def knows(self, peer: bytes) -> bool:
-        return peer in self._connections
+        return peer in self._connections or peer in self._on_link
 
     def disconnect(self, peer: bytes) -> None:
+        self._on_link.discard(peer)
         connection = self._connections.pop(peer, None)
         if connection is not None:
             connection.end()
@@ -115,15 +126,19 @@ class SimTransferSockets:
     def send(self, peer: bytes, header: bytes) -> None:
         if peer in self._connections:
             self._connections[peer].send(_Sent(header))
+        elif peer in self._on_link:
+            self._detour(peer, header, None)
 
     def send_chunk(
         self, peer: bytes, header: bytes, view: View, on_released: Callable[[], Any], _lane: int
     ) -> bool:
         if peer in self._connections:
             self._connections[peer].send(_Sent(header, view, on_released))
-        else:
-            on_released()
-        return False
+            return False
+        if peer in self._on_link:
+            self._detour(peer, header, memoryview(bytes(view)))
+        on_released()
+        return peer in self._on_link
 
     def newly_connected(self) -> list[int]:
         """Return no lanes: a simulated node has transfer_lanes=1."""

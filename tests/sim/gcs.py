@@ -26,6 +26,7 @@ from zray.brokers.gcs.server import GcsServer
 from zray.brokers.storage.wal import WriteAheadLog
 from zray.brokers.storage.wal_store import WalStore
 from zray.errors import GcsUnavailableError
+from zray.protocol.link_packets import is_outbound_only
 from zray.protocol.packing import packb
 
 if TYPE_CHECKING:
@@ -350,6 +351,8 @@ class SimProber:
         self._gone: list[bytes] = []
 
     def probe(self, name: bytes, address: str) -> None:
+        if is_outbound_only(address):
+            return
         delay_s = self.world.rng.uniform(*_PROBE_S)
         self.world.after(delay_s, "probe", lambda: self._check_port(name, address))
 

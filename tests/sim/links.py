@@ -238,7 +238,7 @@ class SimRouter:
     def has_connection_from(self, peer: bytes) -> bool:
         return any(sender.peer == peer for sender, _backward in self._open.values())
 
-    def holder_of(self, _key: bytes, peer: bytes = b"") -> Sender:
+    def holder_of(self, _key: bytes, peer: bytes = b"", _address: str = "") -> Sender:
         return Sender(peer, Role.NODE, b"", "sim", b"")
 
     def reply(self, routing_id: bytes, header: bytes, payloads: Sequence[Any] = ()) -> bool:

@@ -27,6 +27,8 @@ from zray.brokers.peers.validation import DECODER
 from zray.net.link_routes import Routes
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_of
+from zray.protocol.link_packets import is_outbound_only
+from zray.protocol.roles import Role
 
 _STEPS = {
     peer_messages.JournalPart: "copy",
@@ -156,7 +158,12 @@ class SimMember(SimNode):
         total: dict[str, int],
         capacity_bytes: int,
         labels: dict[str, str],
+        joins: str = "",
     ) -> None:
+        """With `joins`, the address of a full node, this is the node of a remote driver."""
+        cluster: dict[str, Any] = {"head": True, "leases": world.leases}
+        if joins:
+            cluster = {"role": Role.CLIENT, "join": [joins]}
         super().__init__(
             world,
             start_worker,
@@ -165,7 +172,7 @@ class SimMember(SimNode):
             process=process,
             name=name,
             folder=address.removeprefix("tcp://"),  # A restart at an address keeps the directory.
-            settings={"labels": labels, "cluster": {"head": True, "leases": world.leases}},
+            settings={"labels": labels, "cluster": cluster, "embedded": bool(joins)},
         )
         self.cluster: SimCluster
         leases: Any = SimLeaseTable()
@@ -173,7 +180,8 @@ class SimMember(SimNode):
 
     def _open_cluster_io(self, address: str) -> ClusterIO:
         """Return the cluster's I/O objects, backed by the simulated network."""
-        routes = Routes(SimRouter(self, address), SimDealers(self, self.node_id), address)
+        router, dealers = SimRouter(self, address), SimDealers(self, self.node_id)
+        routes = Routes(router, dealers, address, is_driver=self.role is not Role.NODE)
         links = TracedLinks(self, routes)
         deliveries: Any = SimRelaySender(self)
         return ClusterIO(
@@ -182,7 +190,7 @@ class SimMember(SimNode):
             links=links,
             deliveries=deliveries,
             bulk=SimTransferThread(self, self.node_id + self.world.rng.randbytes(8)),
-            bulk_address="tcp://sim:2",
+            bulk_address=address if is_outbound_only(address) else "tcp://sim:2",
             has_room_for_peer=lambda: True,
         )
 

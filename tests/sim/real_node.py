@@ -34,11 +34,18 @@ class RealNode(SimMember):
     _is_stopping = False
 
     def __init__(
-        self, world: NodesWorld, identity: bytes, name: str, address: str, amounts: dict[str, float]
+        self,
+        world: NodesWorld,
+        identity: bytes,
+        name: str,
+        address: str,
+        amounts: dict[str, float],
+        joins: str = "",
     ) -> None:
         self.id = identity.hex()
         self.address = address
         self.amounts = amounts
+        self._is_client = bool(joins)
         super().__init__(
             world,
             self._start_worker,
@@ -48,6 +55,7 @@ class RealNode(SimMember):
             total={key: int(amount * RESOURCE_UNITS) for key, amount in amounts.items()},
             capacity_bytes=_STORE_BYTES,
             labels={},
+            joins=joins,
         )
         for path in node_directory.stale_files(self.directory):
             os.unlink(path)
@@ -75,6 +83,8 @@ class RealNode(SimMember):
         io.local_tables = LocalTables(
             folder, node=process, durable=False, resources=total, in_cluster=True
         )
+        if self._is_client:
+            io.journal_store = None
         kernel.running.on_close.append(self._close_files)
         return io
 
@@ -90,6 +100,8 @@ class RealNode(SimMember):
     def end(self) -> None:
         """Stop in order. The node blocks while its workers exit, so a thread runs that code."""
         self._is_stopping = True
+        if self.loop.stopping == "its driver has ended":
+            self.world.loss_oracle.exposed.add(self.node_id)
         process = kernel.Process(self.name, {})
         dealers = self.cluster.links.dealers
         process.descriptors[dealers.descriptor] = lambda: dealers.readable

@@ -47,6 +47,7 @@ from zray import errors
 from zray.brokers import node_process
 from zray.launch.admin_client import AdminClient
 from zray.protocol.ids import node_id
+from zray.protocol.link_packets import outbound_only_address
 from zray.state import ask
 
 T = TypeVar("T")
@@ -72,6 +73,7 @@ class Cluster:
         self._kernel = kernel.running
         self._kernel.step = self._step
         self._started: list[RealNode] = []
+        self._remote_numbers = itertools.count(1)
         self._cuts: list[tuple[bytes, bytes]] = []
         self._own_process = RealProcess("test")
         world.restart_node = self._restart_later
@@ -79,7 +81,7 @@ class Cluster:
 
     @property
     def nodes(self) -> list[RealNode]:
-        """The live nodes, oldest first."""
+        """The live nodes, oldest first, including those of remote drivers."""
         return self.world.members
 
     @property
@@ -109,6 +111,27 @@ class Cluster:
         """Start a new node in the directory, and at the address, of one that has ended."""
         amounts = dead.amounts if resources is None else {"CPU": dead.amounts["CPU"], **resources}
         return self._start(dead.name.rstrip("'"), amounts)
+
+    def remote(self, *reachable: RealNode, has_ports: bool = False) -> RealNode:
+        """Start the node of a zray:// driver, for driver() or run(). It ends with that driver.
+
+        Args:
+            reachable: the nodes to which it can connect, of those that exist. They forward its
+                links to the others.
+            has_ports: the nodes connect back to it, as with `driver_host`.
+        """
+        name, joins = f"R{next(self._remote_numbers)}", reachable[0].address
+        with self._kernel.outside():
+            identity = node_id(self.world.rng.randbytes(4))
+            for other in self.nodes:
+                if other not in reachable:
+                    self.world.network.cut(identity, other.node_id)
+            address = f"tcp://{name}:1" if has_ports else outbound_only_address(identity)
+            node = RealNode(self.world, identity, name, address, {}, joins)
+            node.cluster.dial(joins)
+            node.wake_soon()
+        self.run_until(lambda: self._has_joined(node), what=f"{name} has not joined")
+        return node
 
     def _start(self, name: str, amounts: dict[str, float]) -> RealNode:
         with self._kernel.outside():

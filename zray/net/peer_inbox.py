@@ -24,8 +24,8 @@ from zray.protocol.link_packets import MARKER, PREFIX
 from zray.protocol.link_streams import OVERHEAD_BYTES, ReceiveStream
 from zray.protocol.roles import Role
 
-from .link_routes import Route, Routes
-from .peer_links import OPENING_S, TICK_S_MAX, PeerLinks, ReturnPath
+from .link_routes import ReturnPath, Route, Routes
+from .peer_links import OPENING_S, TICK_S_MAX, PeerLinks
 from .peer_router import LinkMessage, Payload, Sender
 
 _ENDED_MAX = knobs.waits(65_536)
@@ -178,7 +178,7 @@ class PeerInbox:
             if header:
                 self._batch.append((incoming.sender, header, payloads))
             else:
-                self._links.on_keepalive(incoming.sender.peer)
+                self._links.on_keepalive(incoming.sender.peer, route, number)
             return
         if epoch >= incoming.epoch:  # Otherwise the packet is a straggler on an abandoned route.
             incoming.epoch = epoch
@@ -233,7 +233,11 @@ class PeerInbox:
         self, route: Route, sender: Sender, source: NodeId, stream_id: bytes
     ) -> _Incoming | None:
         """Accept a stream if its sender may use the name ``source``."""
-        if route.is_dialled:
+        if route.is_between_drivers:
+            # The forwarding node has checked the name, but each node binds names on its own.
+            others = self._by_peer.get(source, ())
+            is_allowed = all(each.sender.member == sender.member for each in others)
+        elif route.is_dialled:
             # The server of a connection announces no name in the handshake.
             holder = self._router.holder_of(sender.key, source)
             is_allowed = self._routes.is_outbound_only and holder is not None
@@ -319,7 +323,9 @@ class PeerInbox:
                 self.end(stream_id)
         self._router.tick()
         for stream_id, incoming in list(self._streams.items()):
-            if self._router.holder_of(incoming.sender.key) is None:
+            # The forwarding node enforces the revocation of another driver's key.
+            is_listed = not incoming.path.route.is_between_drivers
+            if is_listed and self._router.holder_of(incoming.sender.key) is None:
                 self.end(stream_id)
 
     def _expire_tombstones(self) -> None:

@@ -13,7 +13,7 @@ The link then starts a new stream, and the undelivered messages of the old one a
 
 A link uses the connection that it has dialled. An *outbound-only* node, such as a driver behind
 NAT, has no port. It goes through any connected node while it cannot connect directly, and links to
-it follow its own routes backwards.
+it follow its own routes backwards. A link between two remote drivers always goes through a node.
 """
 
 from __future__ import annotations
@@ -22,8 +22,6 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence
-
-from msgspec import Struct
 
 from zray.errors import SecurityError
 from zray.protocol import knobs
@@ -34,7 +32,7 @@ from zray.protocol.link_fragments import split_message
 from zray.protocol.link_packets import MARKER, PREFIX, TIMESTAMP, Lane
 from zray.protocol.link_streams import OVERHEAD_BYTES, Message, RoundTrip, SendStream
 
-from .link_routes import CONTROL, Route, Routes
+from .link_routes import CONTROL, ReturnPath, Route, Routes
 from .peer_dealers import LINK_BACKLOG_BYTES_MAX, LinkEvent, LinkState
 from .peer_router import LINK_FRAME_BYTES_MAX, Payload
 from .poller import is_readable
@@ -55,14 +53,9 @@ _SAMPLE_S = 0.2
 """The interval between probes while a caller keeps reading the round trip."""
 _END_LINGER_MS = 200
 _CLOSE_POLL_S = 0.001
+_ECHO = 1
+"""The number of a keepalive that answers one of another remote driver."""
 _WORK, _LEASE = Lane.WORK, Lane.LEASE
-
-
-class ReturnPath(Struct):
-    """The routes by which the packets of an incoming stream have last arrived."""
-
-    route: Route
-    control: Route | None = None
 
 
 class _Link:
@@ -141,7 +134,7 @@ class PeerLinks:
         self._by_stream: dict[bytes, _Link] = {}
         self._flush_at: dict[_Link, float] = {}
         """The time by which each open batch must leave."""
-        self._return_paths: dict[str, ReturnPath] = {}
+        self._return_paths = routes.return_paths
         self._events: list[LinkEvent] = []
         self._prober = Prober(self.dealers.wake)
         self._ticked_at = self._keepalive_at = time.monotonic()
@@ -177,6 +170,8 @@ class PeerLinks:
         if is_full_node:
             self._routes.nodes[address.encode()] = name
             self._reroute_all()
+        else:
+            self._routes.drivers.add(packets.outbound_only_address(peer))
 
     def drop(self, name: bytes) -> None:
         """Close a link. Its undelivered messages may be lost."""
@@ -192,6 +187,7 @@ class PeerLinks:
         self._signal(link, packets.END)
         self._port_closed.discard(link)
         del self._links[link.name], self._by_stream[link.id]
+        self._routes.drivers.discard(packets.outbound_only_address(link.peer))
         if self._routes.nodes.get(link.address.encode()) == link.name:
             del self._routes.nodes[link.address.encode()]
 
@@ -216,6 +212,8 @@ class PeerLinks:
         The kernel discards unsent data if an acknowledgement arrives for a closed socket.
         """
         routes, deadline = self._routes, time.monotonic() + linger_ms / 1000
+        for link in [*filter(self._is_between_drivers, self._links.values())]:
+            self._forget(link)  # A node stops forwarding when its own link to this driver ends.
         awaited = {each.id: each.route for each in self._links.values() if each.stream.acked}
         for link in list(self._links.values()):
             self._forget(link)
@@ -368,7 +366,7 @@ class PeerLinks:
         """Send on the control connection. Return False if there is none yet."""
         if not link.stream.acked:
             return False  # No message may overtake the handshake.
-        if link.is_dialled:
+        if link.is_dialled or self._is_between_drivers(link):
             route = self._routes.control_route(link.route or Route(link.name, True))
         else:
             path = self._return_paths.get(link.endpoint)
@@ -385,15 +383,22 @@ class PeerLinks:
 
     # -- routes ----------------------------------------------------------------------------------
 
+    def _is_between_drivers(self, link: _Link) -> bool:
+        return self._routes.is_driver and not link.is_dialled
+
     def _best_route(self, link: _Link) -> Route | None:
         routes = self._routes
+        if self._is_between_drivers(link):
+            return self._forwarded_route(link)
         if not link.is_dialled:
             path = self._return_paths.get(link.endpoint)
             return path.route if path is not None and routes.is_open(path.route) else None
         if self.dealers.is_connected(link.name):
             return Route(link.name, True)
-        if not routes.is_outbound_only:
-            return None
+        return self._forwarded_route(link) if routes.is_outbound_only else None
+
+    def _forwarded_route(self, link: _Link) -> Route | None:
+        routes = self._routes
         forwarders = [each for each in routes.nodes.values() if self.dealers.is_connected(each)]
         if not forwarders:
             return None
@@ -420,7 +425,7 @@ class PeerLinks:
 
     def _reroute_all(self) -> None:
         """Follow a change among the nodes that could forward."""
-        if self._routes.is_outbound_only:
+        if self._routes.is_driver:
             for link in self._links.values():
                 self._reroute(link)
 
@@ -464,10 +469,15 @@ class PeerLinks:
         else:
             self._end_stream(link, "it has closed the link")
 
-    def on_keepalive(self, peer: NodeId) -> None:
+    def on_keepalive(self, peer: NodeId, route: Route, number: int) -> None:
         """Record a sign of life. Replies to probes may be far behind on a slow route."""
         for link in self._links.values():
-            if link.peer == peer and link.route is not None:
+            if link.peer != peer or link.route is None:
+                continue
+            if self._is_between_drivers(link) and number != _ECHO:
+                # Each driver chooses its own forwarding node, so only an echo proves its route.
+                self._routes.send(route, self._prefix(link, packets.DATAGRAM, _ECHO))
+            else:
                 link.silent_s = 0.0
 
     # -- events and time -------------------------------------------------------------------------

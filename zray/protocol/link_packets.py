@@ -13,7 +13,8 @@ A packet is a ZeroMQ message whose first frame starts with PREFIX:
 The sender of a stream sends these:
 
     DATA      a batch of messages (link_batches.py), of which the first has `number`, from 0
-    DATAGRAM  a message outside the sequence, which may be lost; or no message, as a keepalive
+    DATAGRAM  a message outside the sequence, which may be lost; or no message, as a keepalive.
+              A remote driver echoes the keepalive of another one, with the number 1.
     PROBE     asks whether all `number` messages that were sent so far have arrived. A TIMESTAMP
               follows the prefix, and the reply echoes it.
     END       ends the stream

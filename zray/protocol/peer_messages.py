@@ -534,6 +534,7 @@ class HandOver(Request, tag=236, kw_only=True):
 class HandOverReply(Reply, tag=237, kw_only=True):
     """error is empty if the sender keeps the calls. With is_full, a later request may succeed."""
 
+    senders = _NODES_AND_CLIENTS  # A client keeps the calls to the objects that its program serves.
     error: str = ""
     is_full: bool = False
 

@@ -16,6 +16,7 @@ from zray.net.peer_links import PeerLinks
 from zray.net.peer_router import PeerRouter
 from zray.protocol import peer_messages
 from zray.protocol.ids import node_id
+from zray.protocol.link_packets import outbound_only_address
 from zray.protocol.relay import Reassembly, destination_of, seal
 from zray.protocol.roles import Role
 
@@ -44,7 +45,7 @@ class Member:
         self.context = new_context()
         router = PeerRouter(self.context, keys, role=key_role)
         dealers = PeerDealers(self.context, self.identity, keys, key_role)
-        routes = Routes(router, dealers, router.address)
+        routes = Routes(router, dealers, router.address, is_driver=key_role is not Role.NODE)
         self.links = PeerLinks(self.identity, routes)
         self.inbox = PeerInbox(routes, self.links)
         self.reasons: list[str] = []
@@ -73,6 +74,14 @@ class Member:
             "hostname": "",
             "labels": {},
         } | others
+
+    def turn_to_driver(self, driver: bytes, claims: Role, **others: Any) -> None:
+        """Greet a remote driver through the node, and send all later messages to that driver."""
+        node = self.heard(peer_messages.LinkHello)[0][0][-1]["node"]
+        self.links.identify(self.address, node, self.address.decode(), is_full_node=True)
+        self.address = outbound_only_address(driver).encode()
+        self.links.connect(self.address, self.address.decode())
+        self.say(peer_messages.LinkHello, self.hello(claims, **others))
 
     def say(self, kind: type, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
         """Send one message."""

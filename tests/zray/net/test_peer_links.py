@@ -25,8 +25,9 @@ from zray.protocol.packing import packb
 
 
 class Peer:
-    def __init__(self, keys, role=Role.NODE, limit=64 << 20, **options):
-        self.id, self.context = os.urandom(8), new_context()
+    def __init__(self, keys, role=Role.NODE, limit=64 << 20, name=None, **options):
+        self.keys = keys
+        self.id, self.context = name or os.urandom(8), new_context()
         self.router = PeerRouter(self.context, keys, role=role, **options)
         self.is_node = role is Role.NODE
         address = self.router.address if self.is_node else packets.outbound_only_address(self.id)
@@ -409,3 +410,59 @@ def test_a_full_cache_of_host_names_evicts_only_one(monkeypatch):
         wait_until(lambda name=name: resolver.resolve(f"tcp://{name}.test:1"))
     assert len(resolver._refresh_at) == 2
     assert resolver.resolve("tcp://b.test:1") == "tcp://127.0.0.7:1"
+
+
+def attach(peers, driver, node):
+    driver.link(node)
+    node.link(driver)
+    peers.say(driver, node, os.urandom(8))
+
+
+@pytest.fixture
+def web(peers, keys, tmp_path):
+    return peers.add(keys.issue("web", Role.GATEWAY, str(tmp_path / "web")), Role.GATEWAY)
+
+
+def test_only_a_node_can_state_the_name_and_role_of_another_driver(peers, keys, laptop, web):
+    node = peers.add(keys)
+    attach(peers, laptop, node)
+    attach(peers, web, node)
+    web.link(laptop)
+    send, sent = web.routes.send, []
+    web.routes.send = lambda *packet: sent.append(packet)
+    web.links.send(laptop.id, b"hello")
+    web.links.flush()
+    web.routes.send = send
+    ((route, packet, frames),) = sent
+    send(route, packet.replace(web.id, b"somebody"), frames)
+    origin = packb((web.inbox.address.encode(), b"", "", False, "laptop"))
+    send(route, bytes((packets.MARKER, packets.FORWARDED)) + origin, (packet, *frames))
+    peers.until(lambda: b"hello" in laptop.headers)
+    (sender,) = laptop.senders
+    assert (sender.peer, sender.role, sender.member) == (web.id, Role.GATEWAY, "web")
+
+
+def test_a_node_forwards_nothing_for_a_driver_that_it_has_not_admitted(peers, keys, laptop, web):
+    node = peers.add(keys)
+    attach(peers, laptop, node)
+    web.link(node)
+    peers.say(web, node, b"connected")
+    web.link(laptop)
+    web.links.send(laptop.id, b"hello")
+    peers.say(web, node, b"after")
+    peers.say(node, laptop, b"last")
+    assert laptop.headers == [b"last"]
+
+
+def test_a_member_cannot_take_a_drivers_name_through_another_node(peers, keys, laptop, web):
+    one, two, receiver = peers.add(keys), peers.add(keys), peers.add(keys, Role.CLIENT)
+    twin = peers.add(web.keys, Role.GATEWAY, name=laptop.id)
+    for driver, node in (receiver, one), (receiver, two), (laptop, one), (twin, two):
+        attach(peers, driver, node)
+    laptop.link(receiver)
+    peers.say(laptop, receiver, b"first")
+    twin.link(receiver)
+    twin.links.send(receiver.id, b"false")
+    peers.say(twin, two, b"after")
+    peers.say(two, receiver, b"last")
+    assert receiver.headers == [b"first", b"last"]
