@@ -353,12 +353,7 @@ class RuntimeContext:
         info = self._require_actor("current_actor").info
         class_name = info.class_name + ("" if info.key is None else SHARD_SUFFIX)
         runtime, actor, spec = global_state.runtime(), info.actor_id, info.spec
-        flags = (False, bool(info.journal_path), True, spec.durable)
-        # A revival gives the actor another id, and stored copies of this handle then need its name.
-        name = (spec.namespace, spec.name) if spec.name and info.journal_path else None
-        route = runtime.actors.route_to(
-            actor, spec.max_pending_calls, *flags, name=name, is_current=True
-        )
+        route = runtime.actors.own_route(info)
         handle = ActorHandle(runtime, restore(actor), class_name, spec.methods, route)
         return handle._of_key(info.key)
 

@@ -33,17 +33,20 @@ class ActorEnd:
             its process died or it failed to start; "unreferenced" if its last handle was dropped;
             "node lost" if it ended with a node.
         message: one line with the details, for logs.
+        is_final: False if the actor may come back under a new id, after which its handles work
+            again. A supervisor should then not replace it with another one.
     """
 
     actor_id: str
     reason: EndReason
     message: str
+    is_final: bool = True
 
 
 def watch(
     actor: ActorHandle, *, notify: ActorMethod | None = None, args: Sequence[Any] = ()
 ) -> ObjectRef[Any]:
-    """Return a ref that resolves to an ActorEnd when an actor has ended permanently.
+    """Return a ref that resolves to an ActorEnd when an actor has ended.
 
     A restart or a failover does not resolve the ref. If the actor is already dead, the ref resolves
     at once. The watch does not keep the actor alive. zray.cancel(ref) stops it, and so does
@@ -108,8 +111,7 @@ def watch_route(runtime: CoreWorker, route: ActorRoute, key: bytes | None) -> Ob
     connection.check_usable()
     connection.refuse_reentry()
     runtime.hooks.on_unreplayable()
-    if route.state == UNBOUND:
-        runtime.actors.durable.resolve(route)  # It may have resumed under another id.
+    route = runtime.actors.resolver.refreshed(route)
     try:
         with runtime.lock:
             session.watches.encode_end = _encode_end
@@ -118,7 +120,7 @@ def watch_route(runtime: CoreWorker, route: ActorRoute, key: bytes | None) -> Ob
             if key is not None:
                 session.watches.add_key(number, route.destination(), key)
             else:
-                session.watches.add(number, route.actor)
+                session.watches.add(number, route)
                 if route.end_reason is not None:
                     session.watches.actor_ended(route.actor, route.end_reason, route.cause)
                     session.after_arrival()
@@ -133,10 +135,10 @@ def watch_route(runtime: CoreWorker, route: ActorRoute, key: bytes | None) -> Ob
     return ref
 
 
-def _encode_end(actor: bytes, reason: EndReason, cause: bytes) -> bytes:
+def _encode_end(actor: bytes, reason: EndReason, cause: bytes, is_final: bool) -> bytes:
     try:
         error = report_of(cause[1:])
     except errors.SerializationError as garbled:
         error = garbled
     message = str(getattr(error, "reason", "") or getattr(error, "summary", "") or error)
-    return pickle.dumps(ActorEnd(actor.hex(), reason, message), 5)
+    return pickle.dumps(ActorEnd(actor.hex(), reason, message, is_final), 5)

@@ -18,6 +18,7 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,8 +29,9 @@ from zray.errors import GcsError, GcsUnavailableError, ZrayError
 from zray.host.backup_file import read_parts
 from zray.host.fsync import make_directory, sync_directory
 from zray.host.log_stream import log_to_stdout
-from zray.journal.durable_journal import stage_durable_part, sync_replica
+from zray.journal.durable_journal import DurableJournal, stage_durable_part, sync_replica
 from zray.journal.journal_files import JournalPart, install, stage_part, sync_database
+from zray.journal.journal_reader import FENCING, Fencing
 from zray.journal.journal_store import JournalStore
 from zray.protocol.detached_jobs import RETRY_ROWS
 from zray.protocol.ids import OBJECT_ID_BYTES, ActorId
@@ -42,7 +44,7 @@ from zray.protocol.journal_records import (
     RECORD_PREFIX,
     JournalRecord,
 )
-from zray.protocol.packing import unpackb
+from zray.protocol.packing import packb, unpackb
 from zray.protocol.version import own_release
 
 from ..raft.configuration import Configuration
@@ -239,6 +241,7 @@ def restore_journals(node_directory: str, parts: Iterable[bytes], rows: list[Row
         staged = stage_durable_part(store.path(actor), part)
         sync_replica(staged)
         install(store.path(actor), staged, part, sync)
+        _advance_fencing_token(store.path(actor), sync)
         state = ENDED if record.state == ENDED else LOST
         records[record.key] = record._replace(
             actor=actor, previous=b"", state=state, holders=(store.holder,)
@@ -246,6 +249,15 @@ def restore_journals(node_directory: str, parts: Iterable[bytes], rows: list[Row
     sync_directory(store.directory)
     kept = [row for row in rows if _is_kept(row, records, omitted)]
     return kept + [Row("cluster", key, Entry(each.pack(), 1, 1)) for key, each in records.items()]
+
+
+def _advance_fencing_token(path: str, sync: Callable[[], None]) -> None:
+    """Skip the tokens that the actor has had since the backup."""
+    with closing(DurableJournal(path, sync)) as journal:
+        rows = (unpackb(data) for kind, data in journal.records() if kind == FENCING)
+        known = max((Fencing(*row).token for row in rows), default=0)
+        journal.append(FENCING, packb(Fencing.after_loss(known)))
+        journal.sync()
 
 
 def _is_kept(row: Row, restored: dict[bytes, JournalRecord], omitted: set[bytes] | None) -> bool:

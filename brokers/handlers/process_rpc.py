@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from zray import errors
 from zray.protocol import messages, outcome, peer_messages
+from zray.protocol.addresses import DURABLE, HOLDER, INFERRED, Address
 from zray.protocol.attempts import checksum_in
 from zray.protocol.codec import Message
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
@@ -511,9 +512,19 @@ async def _kill(node: Node, actor: ActorId, *, no_restart: bool) -> int:
 
 @_handles(messages.NamedActor)
 def _named_actor(node: Node, process: Process, rpc: messages.NamedActor) -> None:
-    reply_object = rpc.holder_ref
-    if node.defer_rpc(process, rpc):
-        return  # First handle other processes' pending RPCs about this name.
+    if not node.defer_rpc(process, rpc):  # Other processes' pending RPCs about this name go first.
+        hold = _holder(node, process, rpc.holder_ref)
+        _reply_with(node, process, node.journaled_names.find(rpc.name, rpc.namespace, hold))
+
+
+@_handles(messages.Resolve)
+def _resolve(node: Node, process: Process, rpc: messages.Resolve) -> None:
+    if not node.defer_rpc(process, rpc):
+        hold = _holder(node, process, rpc.holder_ref) if rpc.holder_ref else None
+        _reply_with(node, process, node.journaled_names.resolve(rpc.address, hold))
+
+
+def _holder(node: Node, process: Process, reply_object: bytes) -> Callable[[ActorId], None]:
     objects = node.objects
     # The reply is an object of the caller. It references the actor until the caller has its own
     # reference or releases the reply.
@@ -524,7 +535,7 @@ def _named_actor(node: Node, process: Process, rpc: messages.NamedActor) -> None
         if entry is not None:
             objects.add_nested_refs(reply_object, entry, [actor])
 
-    _reply_with(node, process, node.journaled_names.find(rpc.name, rpc.namespace, hold))
+    return hold
 
 
 @_handles(messages.ListNamed)
@@ -535,12 +546,14 @@ def _list_named(node: Node, process: Process, rpc: messages.ListNamed) -> None:
 
 @_handles(messages.HasDurableState)
 def _has_durable_state(node: Node, process: Process, rpc: messages.HasDurableState) -> None:
-    _reply_with(node, process, node.journaled_names.has_state(rpc.namespace, rpc.name))
+    address = Address(rpc.namespace, rpc.name, "", DURABLE)
+    _reply_with(node, process, node.journaled_names.may_return(address))
 
 
 @_handles(messages.MayRevive)
 def _may_revive(node: Node, process: Process, rpc: messages.MayRevive) -> None:
-    _reply_with(node, process, node.journaled_names.may_revive(rpc.namespace, rpc.name, rpc.actor))
+    address = Address(rpc.namespace, rpc.name, rpc.actor.hex(), INFERRED if rpc.actor else HOLDER)
+    _reply_with(node, process, node.journaled_names.may_return(address))
 
 
 @_handles(messages.RepairJournal)

@@ -11,6 +11,8 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from zray import errors
+from zray.protocol.addresses import DURABLE, HOLDER, Address
+from zray.protocol.codec import convert
 from zray.protocol.ids import ActorId, NodeId
 from zray.protocol.journal_records import (
     ENDED,
@@ -21,7 +23,8 @@ from zray.protocol.journal_records import (
     is_revivable,
     record_key,
 )
-from zray.protocol.specs import ActorSpec, Lifecycle
+from zray.protocol.roles import Role
+from zray.protocol.specs import ActorSpec, Found, Lifecycle
 
 from ..gcs_client.shared_tables import AddRef, FoundActor
 from . import revival_policy as policy
@@ -93,6 +96,29 @@ class JournaledNames:
                 if not should_wait():
                     raise
             await self._revival.changed.wait()
+
+    async def resolve(
+        self, address: Address, add_ref: AddRef | None
+    ) -> tuple[FoundActor | None, bool]:
+        """Handle RESOLVE. The caller itself reads a durable directory."""
+        found = await self.find(address.name, address.namespace, add_ref) if add_ref else None
+        is_in_directory = address.kind == DURABLE and bool(address.token)
+        is_running = found is not None and convert(found, Found).has(address)
+        return found, is_running or is_in_directory or await self.may_return(address)
+
+    async def may_return(self, address: Address) -> bool:
+        """Return False if no journal can bring the actor of an address back."""
+        revival, key = self._revival, record_key(address.namespace, address.name)
+        if self._node.role is Role.GATEWAY:
+            return address.kind != HOLDER  # A gateway's key may not read the catalog.
+        record = (await revival.catalog.read(key)).record
+        if address.kind == DURABLE:
+            records = [record] if record else [each.record for each in revival.foreign_copies(key)]
+            return any(each.is_durable for each in records)
+        if record is None or record.state == ENDED:
+            return self._is_undecided(key)
+        has_copy = not revival.is_away(record) or policy.has_state(record, revival.present())
+        return has_copy and policy.has_address(record, address)
 
     def why_missing(self, name: str, namespace: str) -> str:
         """Return why a name with a journal has no actor, or "" if it has no journal."""
@@ -210,28 +236,13 @@ class JournaledNames:
     # -- ending and deleting ---------------------------------------------------------------------
 
     async def end_if_lost(self, actor: ActorId) -> None:
-        """Prevent the revival of a dead actor that a program has asked to kill."""
+        """Prevent the revival of a dead actor, which a kill names by its id or its token."""
         catalog = self._revival.catalog
         for key, record in catalog.records.items():
-            if record.actor == actor and record.state != ENDED:
-                await catalog.update(key, actor, {"state": ENDED})
+            is_token = record.spec.identity(record.actor) == actor and self._revival.is_away(record)
+            if (record.actor == actor or is_token) and record.state != ENDED:
+                await catalog.update(key, record.actor, {"state": ENDED})
                 return
-
-    async def has_state(self, namespace: str, name: str) -> bool:
-        """Handle HAS_DURABLE_STATE."""
-        revival, key = self._revival, record_key(namespace, name)
-        seen = await revival.catalog.read(key)
-        if seen.record is None:
-            return any(copy.record.is_durable for copy in revival.foreign_copies(key))
-        return seen.record.is_durable
-
-    async def may_revive(self, namespace: str, name: str, actor: ActorId) -> bool:
-        """Handle MAY_REVIVE."""
-        key = record_key(namespace, name)
-        record = (await self._revival.catalog.read(key)).record
-        if record is None or record.state == ENDED:
-            return self._is_undecided(key)
-        return actor in (b"", record.actor) or record.lifecycle.is_revived
 
     async def delete_state(self, namespace: str, name: str) -> None:
         """Handle DELETE_DURABLE_STATE. Other nodes delete their copies when they see the change."""

@@ -15,6 +15,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from zray.protocol import addresses, version
+from zray.protocol.addresses import HOLDER, INFERRED, Address
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, ActorId, NodeId
 from zray.protocol.journal_records import (
     ENDED,
@@ -69,6 +71,14 @@ def has_state(record: JournalRecord | None, present: Present) -> bool:
     return record is not None and bool(
         usable_nodes(record, present) or absent_holders(record, present)
     )
+
+
+def has_address(record: JournalRecord, address: Address) -> bool:
+    """Return whether a record's actor answers to an address that is not durable."""
+    if address.kind == HOLDER or record.spec.identity(record.actor) == address.identity:
+        return True
+    # A revival under cluster version 5 has left no trace of the earlier id.
+    return address.kind == INFERRED and record.lifecycle.is_revived
 
 
 def on_creation(record: JournalRecord | None, spec: ActorSpec, present: Present) -> Creation:
@@ -135,6 +145,8 @@ def has_other_bytecode(pickled: bytes | None) -> bool:
 def revived_spec(record: JournalRecord, job: str) -> tuple[ActorSpec, Lifecycle]:
     """Return the spec of a revived actor, without ties to its former nodes, job and objects."""
     spec, lifecycle = record.spec, record.lifecycle
+    if not (spec.durable or spec.address) and version.in_use() >= addresses.SINCE:
+        spec = replace(spec, address=Address.first(spec.namespace, spec.name or "", record.actor))
     variables = {**spec.env_vars, JOB_VARIABLE: job}
     variables.pop(OWNER_VARIABLE, None)
     if path := parts_of(variables).get(PRELOAD_PATH):

@@ -5,7 +5,7 @@ import pytest
 import zray
 from tests.sim.programs import Log
 from tests.sim.scenario import scenario
-from zray.client.durable_routes import DurableRoutes
+from zray.client.resolver import Resolver
 from zray.errors import InternalError
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -20,6 +20,6 @@ def test_a_call_to_a_durable_actor_fails_with_the_error_of_its_lookup(cluster, m
         log = Log.options(name="log", recovery="state", durable=True, lifetime="detached").remote()
         assert zray.get(log.add.remote()) == 0
         zray.kill(log)
-        monkeypatch.setattr(DurableRoutes, "resolve", fail)
+        monkeypatch.setattr(Resolver, "resolve", fail)
         with pytest.raises(InternalError, match="the lookup has failed"):
             zray.get(log.add.remote(), timeout=30)

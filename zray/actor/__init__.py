@@ -315,10 +315,6 @@ class ActorClass(CalledWithOptions):
 
             create = partial(durable.create, runtime, self._options)
         ref, route = create(class_id, spec, args, kwargs, refs, self._first_lifecycle)
-        route.is_journaled = spec.is_journaled
-        route.has_order = spec.has_order
-        if spec.name is not None:
-            route.name = spec.namespace, spec.name
         return ActorHandle(runtime, ref, self.__name__, spec.methods, route)
 
     def _in_cluster_directory(self) -> ActorClass:

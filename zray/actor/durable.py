@@ -13,6 +13,7 @@ from zray.client.core_worker import CoreWorker
 from zray.journal import durable_directory
 from zray.journal.durable_placement import ClusterDirectory
 from zray.options.table import ActorOptions
+from zray.protocol import messages
 from zray.protocol.specs import ActorSpec, DurableSpec, location_of
 from zray.refs import ObjectRef
 from zray.session.routes import ActorRoute
@@ -32,10 +33,10 @@ def create(
     if spec.recovery == "replay":
         spec = replace(spec, env_vars={"PYTHONHASHSEED": durable.hash_seed, **spec.env_vars})
     spec = replace(spec, durable=durable)
-    ref, created = runtime.actors.create(class_id, spec, *rest)
-    route = runtime.actors.route_of(created.actor, spec)
+    ref, route = runtime.actors.create(class_id, spec, *rest)
+    route.has_order = spec.has_order
     if not spec.detached and runtime.connection.role == "driver":
-        runtime.actors.durable.created[route.identity] = route
+        runtime.actors.last_checkpoints.add(route)
     return ref, route
 
 
@@ -94,10 +95,15 @@ def _is_same_place(runtime: CoreWorker, wanted: object, running: DurableSpec) ->
 
 def delete_state(runtime: CoreWorker, spec: DurableSpec) -> None:
     """Delete the state of an actor that has been killed, on whichever machine it is."""
+    from zray.topics.stored_subscriptions import ChangeQueue  # Topics import this package.
+
     is_elsewhere = runtime.connection.welcome["in_cluster"] and not durable_directory.is_visible(
         spec
     )
     if spec.directory and (runtime.is_remote_driver or is_elsewhere):
         remote_durable.delete_state(spec)
+    elif spec.directory:
+        durable_directory.delete_state(spec)
     else:
-        runtime.actors.durable.delete_state(spec)
+        runtime.rpc.request(messages.DeleteDurableState(spec.namespace, spec.name))
+    ChangeQueue(runtime, spec.identity).clear()

@@ -193,6 +193,8 @@ class ActorMethod(CalledWithOptions):
                 option="num_returns",
             )
         runtime, delay_s = self._runtime, (every_s or 0.0) if after_s is None else after_s
+        if self._route.durable is not None:
+            self._route.has_ended = False  # Another process may have created the actor again.
         recorder, timers = runtime.hooks.recorder, runtime.call_timers
         if recorder is not None and recorder.is_in_actor():
             return recorder.set_timer((self._weak(), args, kwargs, watched), delay_s, every_s)
@@ -211,9 +213,7 @@ class ActorMethod(CalledWithOptions):
         runtime, route = global_state.runtime_if_ready(), self._route
         if runtime is None or route.name is None or not _is_replaced(self._runtime):
             return None
-        if route.reconnected is None or route.reconnected[0] is not runtime:
-            route.reconnected = runtime, runtime.actors.names.route_after(route)
-        return self._moved(runtime, None, route.reconnected[1])
+        return self._moved(runtime, None, runtime.actors.resolver.route_after(route))
 
     def _moved(
         self, runtime: CoreWorker, ref: ObjectRef[Any] | None, route: ActorRoute
@@ -340,7 +340,7 @@ class ActorMethod(CalledWithOptions):
     def _reduce(self) -> tuple[Any, ...]:
         """Return the __reduce__ value, which preserves the method's options."""
         route = self._route
-        route_fields = [route.actor, route.max_pending_calls, *route.flags()]
+        route_fields = [route.actor, route.max_pending_calls, *route.row()]
         rebuild = _restore_weak_method if self._ref is None else _restore_method
         return rebuild, (route_fields, self._spec(), self._call_name)
 
@@ -361,7 +361,8 @@ class ActorHandle:
     _class_name: str
     _specs: Mapping[str, MethodSpec]
     _route: ActorRoute
-    _packed: bytes | None = None
+    _packed: tuple[bytes, bytes] | None = None
+    """The id for which the handle was last pickled, and its other fields."""
     _key: bytes | None = None
     """The packed key, if the actor is one of KeyedActors. The other fields are its shard's."""
 
@@ -378,8 +379,9 @@ class ActorHandle:
             _runtime=runtime, _ref=ref, _class_name=class_name, _specs=specs, _route=route
         )
         route.class_name = class_name
-        if route.durable is not None:
-            runtime.actors.durable.handle_refs[id(ref)] = ref
+        if route.address is not None and not route.is_inferred:
+            route.has_handles = True
+            runtime.actors.resolver.handle_refs[id(ref)] = ref
 
     @property
     def _actor_id(self) -> bytes:
@@ -458,14 +460,14 @@ class ActorHandle:
     def _reduce(self) -> tuple[Any, ...]:
         """Return the __reduce__ value. The description of the class is packed only once."""
         route = self._route
-        if self._packed is None:
+        if self._packed is None or self._packed[0] != route.actor:
             parts: tuple[Any, ...] = (self._class_name, self._specs, route.max_pending_calls)
             if route.data_only or route.is_journaled or route.name or not route.has_order:
-                parts = (*parts, *route.flags())
-            self._packed = packb(parts)
+                parts = (*parts, *route.row())
+            self._packed = route.actor, packb(parts)
         if self._key is not None:
-            return restore_packed, (route.actor, self._packed, self._key)
-        return restore_packed, (route.actor, self._packed)
+            return restore_packed, (*self._packed, self._key)
+        return restore_packed, self._packed
 
     def __copy__(self) -> ActorHandle:
         return self
@@ -520,7 +522,9 @@ def _restore_method(
     route_fields: list[Any], spec: list[Any], call_name: MethodField
 ) -> ActorMethod:
     """Unpickle an ActorMethod."""
-    handle = restore_handle(route_fields[0], "", {}, *route_fields[1:])
+    runtime = global_state.runtime()
+    route = runtime.actors.route_to(*route_fields)
+    handle = ActorHandle(runtime, restore(route_fields[0]), "", {}, route)
     method = ActorMethod(handle._runtime, handle._ref, handle._route, *spec)
     method._call_name = call_name
     return method
@@ -580,9 +584,7 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
             return None
         actor, spec = reply
         route = runtime.actors.route_of(actor, spec, (effective_namespace, name))
-        handle = ActorHandle(runtime, restore(actor), spec.class_name, spec.methods, route)
-    route.name = effective_namespace, name
-    return handle
+        return ActorHandle(runtime, restore(actor), spec.class_name, spec.methods, route)
 
 
 def wait_for_shard(ref: ObjectRef[Any]) -> Any:
@@ -593,7 +595,9 @@ def wait_for_shard(ref: ObjectRef[Any]) -> Any:
 def _current_spec(runtime: CoreWorker, route: ActorRoute, method: str) -> MethodSpec | None:
     """Look a method up for a handle in a journaled actor, which may be older than its class."""
     durable = route.durable
-    if runtime.hooks.recorder is None or not (durable or route.is_served):
+    if runtime.hooks.recorder is None or not (
+        route.address or route.follows_name or route.successor
+    ):
         return None
     own = global_state.execution()
     if own is not None and own.info.identity == route.identity:
@@ -618,7 +622,7 @@ def _is_replaced(runtime: CoreWorker) -> bool:
 
 def _current_holder(runtime: CoreWorker, route: ActorRoute) -> ActorHandle | None:
     """Look a route's name up again if its calls follow that name. This waits for the node."""
-    follows = _is_replaced(runtime) or (route.is_served and route.state == DEAD)
+    follows = _is_replaced(runtime) or (route.successor is not None and route.state == DEAD)
     if route.name is None or not follows:
         return None
     namespace, name = route.name

@@ -16,18 +16,23 @@ def kill_actor(actor: ActorHandle, *, no_restart: bool, delete_state: bool) -> N
         _kill_key(actor, no_restart=no_restart, delete_state=delete_state)
         return
     actor._runtime.connection.check_usable()
-    current, route = actor._runtime, actor._route
+    current = actor._runtime
 
     def end() -> None:
         current.hooks.on_unreplayable()  # A replay must not kill again.
-        is_running = route.state != UNBOUND or current.actors.durable.resolve(route)
-        # An actor with durable=True may await revival, which the kill prevents.
-        if is_running or (no_restart and route.durable and not route.durable.directory):
+        route = current.actors.resolver.refreshed(actor._route)
+        if route.state != UNBOUND:
             current.actors.kill(route.actor, actor._class_name, no_restart=no_restart)
+        elif no_restart and not (route.durable and route.durable.directory):
+            # The actor may await revival, which the kill prevents.
+            lost = route.actor if route.durable else route.identity
+            current.actors.kill(lost, actor._class_name, no_restart=True)
         if delete_state and route.durable is not None:
             from zray.actor import durable
 
             durable.delete_state(current, route.durable)
+        if route.state == UNBOUND and (delete_state or not route.durable):
+            current.actors.resolver.resolve(route)  # The end of the address ends its timers.
 
     if current.deferred.must_defer():
         current.deferred.add(end, returns=0)

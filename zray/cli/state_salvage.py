@@ -12,7 +12,6 @@ import os
 import shutil
 import sys
 import tempfile
-import time
 from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import closing
@@ -47,6 +46,7 @@ _KEPT_WITHOUT_CALLS = (
     journal_reader.CODE,
     journal_reader.OBJECT,
     journal_reader.FENCING,
+    journal_reader.SUBSCRIPTIONS,
 )
 """The records after a checkpoint that stay true if its later calls are dropped."""
 _SHOWN_KEYS_MAX = knobs.counts(20)
@@ -200,9 +200,8 @@ def _salvage_actor(actor: StoredActor, directory: str, *, drops_calls: bool) -> 
         for kind, data in records:
             journal.append_parts(kind, [data])
         if result.lost:
-            # Lost records may have had later fencing tokens, but none above the clock.
-            token = max(contents.fencing.token if contents.fencing else 0, time.time_ns() // 10**6)
-            journal.append(journal_reader.FENCING, packb(journal_reader.Fencing(b"", 0, token)))
+            known = contents.fencing.token if contents.fencing else 0
+            journal.append(journal_reader.FENCING, packb(journal_reader.Fencing.after_loss(known)))
         journal.cells[DONE] = result.calls
         if seal is not None:
             journal.cells[DIGESTS : DIGESTS + DIGESTS_MAX] = seal.ring

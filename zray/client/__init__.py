@@ -21,9 +21,10 @@ CoreWorker (core_worker.py) assembles these parts. Each one is given only those 
     deadlines.py           fails and cancels submissions at their deadlines
     call_timers.py         sends actor calls later, or periodically
     task_client.py         submits and cancels tasks
-    name_lookup.py         finds a named actor, also for calls that follow a name
+    name_lookup.py         finds a named actor
+    resolver.py            the route of each address, and the lookups for it
     actor_client.py        creates, calls and kills actors
-    durable_routes.py      finds durable actors again after they have resumed
+    last_checkpoints.py    has a job's durable actors write a checkpoint at its end
     handover.py            hands unanswered calls over to a node at the exit
     reclaim.py             gives memory and leased workers back to the node
     periodic.py            the work that timers trigger

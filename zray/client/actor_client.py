@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
-from functools import cached_property
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw, structs
 
 from zray import errors
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments, reference_arguments
 from zray.client.deadlines import Deadlines
+from zray.client.last_checkpoints import LastCheckpoints
 from zray.client.lineage_reporter import LineageReporter
-from zray.client.name_lookup import NameResolver
+from zray.client.resolver import Resolver
 from zray.client.slab import Slab
 from zray.interrupts.locks import interrupt_safe
-from zray.protocol import messages, outcome
+from zray.protocol import addresses, messages, outcome, version
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.deadlines import Deadline, slack_of
@@ -24,19 +24,36 @@ from zray.protocol.end_reasons import KILLED
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
 from zray.protocol.method_names import MethodField, is_pinned
-from zray.protocol.specs import ActorSpec, DurableSpec, HandleSpec, Lifecycle, encode_actor
+from zray.protocol.specs import ActorSpec, HandleSpec, Lifecycle, encode_actor
 from zray.refs import ObjectRef, drop_returns
-from zray.serialization import bindings, blob, earlier_run
+from zray.serialization import blob
 from zray.serialization.exceptions import encode_exception
 from zray.session.dependency_resolver import RefArgs
-from zray.session.routes import ActorCall, ActorName, ActorRoute, HeldCall
+from zray.session.route_fields import RouteFields
+from zray.session.routes import PENDING, ActorCall, ActorName, ActorRoute, HeldCall
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
-    from zray.client.durable_routes import DurableRoutes
     from zray.client.job_state import JobState
+    from zray.client.task_context import ExecutionInfo
 
 STREAMING = -1
+_PLAIN = RouteFields()
+
+
+def _name_of(spec: ActorSpec) -> ActorName | None:
+    return None if spec.name is None else (spec.namespace, spec.name)
+
+
+def _with_address(spec: ActorSpec, actor: bytes) -> ActorSpec:
+    """Give a new revivable actor its id as its token."""
+    if not (spec.name and spec.is_journaled) or spec.durable:
+        return spec
+    if not spec.detached:
+        return structs.replace(spec, ends_with_id=True)
+    if version.in_use() < addresses.SINCE:
+        return spec
+    return structs.replace(spec, address=addresses.Address.first(spec.namespace, spec.name, actor))
 
 
 def _killed_outcome(actor: bytes, class_name: str) -> bytes:
@@ -72,36 +89,19 @@ class ActorClient:
         self._slab = slab
         self.after_interrupt = client.connection.after_interrupt
         self._lineage = lineage
-        self.names = NameResolver(
-            client, self.reply_holder, self.route_of, lambda route: self.durable.serve(route)
-        )
-        self.revived: dict[bytes | tuple[str, ...], bytes] = {}
-        """The id of a revived actor that runs here, by its earlier ids and by its name."""
+        self.resolver = Resolver(client, job, self.reply_holder)
+        self.last_checkpoints = LastCheckpoints(client, self.call)
         client.connection.control_handlers[messages.IncarnationsEnded] = self._on_incarnations_ended
 
-    @cached_property
-    def durable(self) -> DurableRoutes:
-        from zray.client.durable_routes import DurableRoutes  # Few programs need it.
-
-        with self._lock:  # Two threads must not create one each.
-            if "durable" not in vars(self):
-                vars(self)["durable"] = DurableRoutes(
-                    self._client, self._job, self.call, self.reply_holder
-                )
-                self.names.keeps_thread = True  # None can start while the interpreter exits.
-                self.names.wake()
-        return cast("DurableRoutes", vars(self)["durable"])
-
-    def is_durable(self, ref: ObjectRef[Any]) -> bool:
-        """Return whether a reference is that of a durable actor's handle."""
-        return "durable" in vars(self) and id(ref) in self.durable.handle_refs
+    def has_address(self, ref: ObjectRef[Any]) -> bool:
+        """Return whether a reference is that of a handle which finds its actor without it."""
+        return id(ref) in self.resolver.handle_refs
 
     def close(self) -> None:
         try:
-            if "durable" in vars(self):
-                self.durable.close()
+            self.last_checkpoints.write()
         finally:
-            self.names.close()
+            self.resolver.close()
 
     @property
     def current_actor(self) -> bytes:
@@ -140,8 +140,12 @@ class ActorClient:
         with self._lock:
             number = session.tasks.take_numbers()
             actor = object_id(self._connection.process, number)
+            spec = _with_address(spec, actor)
             route = session.actors.route(actor, spec.max_pending_calls)
             route.watched = True
+            if spec.durable is None:  # A durable address may be that of the name's present holder.
+                fields = RouteFields.of(spec, _name_of(spec))
+                self.resolver.route(actor, spec.max_pending_calls, fields, True)
             route.owner = (actor if spec.detached else self._connection.job).hex()
             session.references.actor_created(number)
             data = record.pack() if session.resolver.resolve_now(record, ref_args, actor) else None
@@ -164,7 +168,7 @@ class ActorClient:
             with self._lock:
                 session.defer_actor_arguments(route, record, ref_args, pinned)
         self._sender.submitted()
-        return ref, route
+        return ref, self.route_of(actor, spec, _name_of(spec)) if spec.durable else route
 
     def _create_named(self, route: ActorRoute, number: int, creation: messages.CreateActor) -> None:
         try:
@@ -192,62 +196,32 @@ class ActorClient:
         finally:
             self._client.garbage.append(number)
 
-    @interrupt_safe
-    def watch(self, actor: bytes, max_pending_calls: int) -> ActorRoute:
-        """Return the route to an actor of another process, and subscribe to its state."""
-        with self._lock:
-            route = self._session.actors.route(actor, max_pending_calls)
-            if not route.watched:
-                route.watched = True
-                self._session.outbox.call(messages.WatchActor(actor))
-        return route
-
-    def route_of(self, actor: bytes, spec: HandleSpec, name: ActorName | None = None) -> ActorRoute:
+    def route_of(self, actor: bytes, spec: HandleSpec, name: ActorName | None) -> ActorRoute:
         """Return the route to a live actor, which has just been created or found under `name`."""
-        flags = (spec.data_only, spec.is_journaled, spec.has_order, spec.durable)
-        served_name = name if spec.isolation == "service" else None
-        return self.route_to(actor, spec.max_pending_calls, *flags, served_name, is_current=True)
+        fields = RouteFields.of(spec, name)
+        return self.route_to(actor, spec.max_pending_calls, *fields, is_current=True)
 
+    def own_route(self, info: ExecutionInfo) -> ActorRoute:
+        """Return the route of an actor to itself."""
+        spec, is_journaled = info.spec, bool(info.journal_path)
+        fields = RouteFields.of(spec, _name_of(spec) if is_journaled else None)
+        fields = fields._replace(data_only=False, is_journaled=is_journaled, has_order=True)
+        return self.route_to(info.actor_id, spec.max_pending_calls, *fields, is_current=True)
+
+    @interrupt_safe
     def route_to(
-        self,
-        actor: bytes,
-        max_pending_calls: int,
-        data_only: bool = False,
-        is_journaled: bool = False,
-        has_order: bool = True,
-        durable: Sequence[Any] | None = None,
-        served_name: Sequence[str] | None = None,
-        name: Sequence[str] | None = None,
-        *,
-        is_current: bool = False,
+        self, actor: bytes, max_pending_calls: int, *row: Any, is_current: bool = False
     ) -> ActorRoute:
-        """Return the route to an actor, given ActorRoute.flags().
+        """Return the route to an actor, given a row of RouteFields, and subscribe to its state.
 
         Args:
-            is_current: the id is not a stored one, which a durable actor may have outlived.
+            is_current: the id is not a stored one, which the actor may have outlived.
         """
-        if durable:
-            route = self.durable.route(DurableSpec(*durable), actor, is_current=is_current)
-            route.max_pending_calls = max_pending_calls
-            return route
-        if self.revived and not is_current:
-            # The row of a key may be from any earlier life, of which only the name is known.
-            stored_name = (*name,) if name and bindings.load.kind else ()
-            if current := self.revived.get(actor) or self.revived.get(stored_name):
-                actor, is_current = current, True
-        with self._lock:  # The route has its name before the notice of a death arrives.
-            route = self.watch(actor, max_pending_calls)
-            if full_name := served_name or name:
-                namespace, own_name = full_name
-                is_earlier = not is_current and earlier_run.is_loading()
-                if is_earlier or route.name is None:
-                    route.name = earlier_run.current_namespace(namespace), own_name
-                route.is_served = route.is_served or is_earlier or served_name is not None
-                route.is_stored |= is_earlier or (bool(bindings.load.kind) and not is_current)
-        # An actor's handle to itself passes the defaults, which must not reset the flags.
-        route.data_only = route.data_only or data_only
-        route.is_journaled = route.is_journaled or is_journaled
-        route.has_order = route.has_order and has_order
+        fields = RouteFields(*row) if row else _PLAIN
+        with self._lock:  # The route has its address before the notice of a death arrives.
+            route = self.resolver.route(actor, max_pending_calls, fields, is_current)
+        if is_current and route.state == PENDING and route.bindings and route.pending:
+            self._sender.flush()
         return route
 
     @interrupt_safe
@@ -268,6 +242,14 @@ class ActorClient:
                 self._session.actors.incarnation_ended(actor, incarnations - 2)
             self._session.after_arrival()
         self._connection.followers.wake_all()
+
+    def ignore_result(self, number: int) -> None:
+        """Drop the result of a call, and report no error of it."""
+        with self._lock:
+            tracker = self._session.references.unhandled_errors
+            tracker.dismiss(number)
+            tracker.passed_on(number)
+        self._client.garbage.append(number)
 
     def _on_incarnations_ended(self, message: messages.IncarnationsEnded) -> None:
         with self._lock:

@@ -21,7 +21,7 @@ from zray import errors
 from zray.protocol import knobs, messages
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX, HANDOVER_WAIT_S
-from zray.protocol.method_names import idempotency_bytes_of, name_of
+from zray.protocol.method_names import STORE_SUBSCRIPTIONS, idempotency_bytes_of, name_of
 from zray.protocol.rows import UNSENT, CallsToKeep, KeptCall
 from zray.refs import ObjectRef
 from zray.session.actor_submitter import row_of
@@ -149,6 +149,7 @@ class Handover:
             or number in route.watch_calls
             or number in self._session.actors.cancelled
             or name_of(call.method) == "__ray_ready__"
+            or (call.method == STORE_SUBSCRIPTIONS and route.state == UNBOUND)
             or (ending.will_repeat and idempotency_bytes_of(call.method) != b"")
         )
 

@@ -74,6 +74,8 @@ class ExecutionInfo:
         """Only an actor with a journal has this attribute."""
         self.fencing_token: Callable[[], int] | None = None
         """Returns the token of a journaled actor, which outlasts its id."""
+        self.store_subscriptions: Callable[[], bool] | None = None
+        """Journals the changed subscriptions, or returns False if the calling thread cannot."""
 
     def for_key(self, key: bytes) -> ExecutionInfo:
         """Return the facts of one key of this shard."""
@@ -84,7 +86,7 @@ class ExecutionInfo:
     @property
     def identity(self) -> bytes:
         """The actor's identity, as in ActorRoute."""
-        return self.actor_id if self.spec.durable is None else self.spec.durable.identity
+        return self.spec.identity(self.actor_id)
 
 
 class _KeyInfo(ExecutionInfo):

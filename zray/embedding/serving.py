@@ -122,8 +122,7 @@ class ServedObjects:
                     " replica=True"
                 ) from None
             raise
-        route.data_only, route.is_served = served.data_only, True
-        route.name = served.namespace, served.name
+        route.name = served.namespace, served.name  # A replica has its own in its spec.
         handle = ActorHandle(runtime, ref, spec.class_name, served.methods, route)
         service.keep_alive(route.actor, handle)
         self._actors[served] = route.actor, class_id

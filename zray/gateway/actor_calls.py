@@ -27,7 +27,7 @@ from zray.protocol.packing import packb
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.remote_function import refs_of
 from zray.session.reference_counter import RefKey
-from zray.session.routes import DEAD, ActorRoute
+from zray.session.routes import DEAD, UNBOUND, ActorRoute
 
 from .calls import Gateway
 from .clients import Call, Client, Method
@@ -142,7 +142,7 @@ class ActorCalls:
             self._gateway.on_returned(call)
             return
         self._awaited[call] = result
-        if route.is_served:
+        if route.follows_name:
             self._resendable[call] = data
         if returns == STREAMING:
             self._gateway.on_stream_opened(call)
@@ -358,7 +358,7 @@ class ActorCalls:
                 return False
             hook = renewed
         runtime, field = hook._runtime, _method_field(client, hook._call_name)
-        if hook._route.state == DEAD:
+        if hook._route.current().state == DEAD:
             return True
         if hook._key is not None:
             field = with_options(field, {IF_EXISTS: True})
@@ -391,8 +391,8 @@ class ActorCalls:
     def _start_lookup(self, name: str) -> None:
         """Look an export up in a thread. Each export has at most one lookup at a time.
 
-        The lookup may wait for a call to a shard or to a group's coordinator. NameResolver cannot
-        run it, because that call may itself need NameResolver, and would delay all other names.
+        The lookup may wait for a call to a shard or to a group's coordinator. The Resolver cannot
+        run it, because that call may itself need the Resolver, and would delay all other names.
         """
         thread = threading.Thread(target=self._look_up, args=(name,), name="zray-export")
         thread.daemon = True
@@ -406,7 +406,7 @@ class ActorCalls:
             return
         try:
             handle = named_handle(name, self._namespace)
-            is_served = handle is not None and handle._route.is_served
+            is_served = handle is not None and handle._route.follows_name
             if handle is None:
                 methods = keyed_methods(name, self._namespace, self._shard_counts[name])
             else:
@@ -446,7 +446,10 @@ def _incarnations_of(methods: Mapping[str, Any]) -> dict[ActorRoute, int]:
 def _is_dead(method: ActorMethod | GroupTarget | KeyedTarget) -> bool:
     if isinstance(method, (GroupTarget, KeyedTarget)):
         return method.is_outdated
-    return method._route.state == DEAD or method._runtime.connection.node_died is not None
+    route = method._route
+    # An export is a name, which another actor may take while this one is away.
+    is_away = route.state == UNBOUND and route.durable is None
+    return is_away or route.state == DEAD or method._runtime.connection.node_died is not None
 
 
 def _is_ready(ref: ObjectRef[Any]) -> bool:

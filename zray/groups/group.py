@@ -86,7 +86,7 @@ class ActorGroup:
         if cls._options.lifetime != "detached" and runtime.connection.role == "driver":
             # Durable members write their last checkpoint when this driver exits.
             for member in self._membership.view().members if cls._options.durable else ():
-                runtime.actors.durable.created[member._route.identity] = member._route
+                runtime.actors.last_checkpoints.add(member._route)
 
     def _attach(self, membership: Membership) -> None:
         self._membership = membership
@@ -166,7 +166,7 @@ class ActorGroup:
 
     def _lifetime_handle(self) -> ActorHandle:
         """Return the actor whose end is the end of the group, for zray.watch()."""
-        return self._membership.coordinator
+        return self._membership.current_coordinator()
 
     def _upgrade_group(self, cls: Any, drain_timeout_s: float) -> None:
         """Do the work of zray.upgrade()."""
@@ -180,6 +180,8 @@ class ActorGroup:
         """Do the work of zray.kill(), which is `kill`."""
         membership, members = self._membership, list[ActorHandle]()
         membership.runtime.hooks.on_unreplayable()
+        if membership.is_killed:
+            return  # A second kill must not end the group that has resumed its state.
         with contextlib.suppress(errors.ActorDiedError):  # The group has already ended.
             members = membership.view().members
         if members and delete_state and not (no_restart and members[0]._route.durable):

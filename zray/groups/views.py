@@ -16,6 +16,7 @@ from zray.actor.handle import ActorHandle, named_handle, restore_packed
 from zray.client.hooks import Library
 from zray.groups.fan_out import Poller, observe, unmetered
 from zray.protocol import knobs
+from zray.protocol.end_reasons import ANY_END, KILLED
 from zray.protocol.limits import RELEASE_DELAY_S
 from zray.protocol.purposes import Purpose
 from zray.protocol.specs import GROUP_CLASS_PREFIX
@@ -76,6 +77,8 @@ class Membership:
 
     def __init__(self, coordinator: ActorHandle, name: str | None, methods: Sequence[str]) -> None:
         self.name, self.methods = name, methods
+        self._is_durable = False
+        """Whether the members are durable, which makes the name the address of the group."""
         self._attach(coordinator)
         self._is_stored = name is not None and (
             earlier_run.is_loading() or bool(bindings.load.kind)
@@ -88,7 +91,24 @@ class Membership:
         self._cache = ViewCache.of(self.runtime)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Membership, (self.coordinator, self.name, self.methods)
+        return (
+            Membership,
+            (self.coordinator, self.name, self.methods),
+            {"_is_durable": self._is_durable},
+        )
+
+    @property
+    def is_killed(self) -> bool:
+        return self.coordinator._route.end_reason == KILLED and not self._is_stored
+
+    def current_coordinator(self) -> ActorHandle:
+        """Return the coordinator, after a lookup if that of a durable group has ended."""
+        if self._is_durable:
+            self._cache.poller.poll()
+            if self.coordinator._route.end_reason is not None:
+                self._look_up(1)
+            self.coordinator._route.returns_after = ANY_END
+        return self.coordinator
 
     def view(self) -> View:
         """Return the cached view, or fetch one if that is outdated."""
@@ -111,12 +131,15 @@ class Membership:
         runtime = self.runtime
         view: View = self.request("view", dead)
         self.methods = tuple(view.members[-1]._specs)  # An upgrade reaches that member last.
-        if self.coordinator._route.is_served:  # The call may have reached a later coordinator.
+        if self.coordinator._route.successor is not None:  # A later coordinator has answered.
             self._attach(self.coordinator._renewed())
         for member in view.members:
             route = member._route
-            if route.durable is not None:  # A pickled handle does not know that its id is current.
-                runtime.actors.durable.route(route.durable, member._ref.id, is_current=True)
+            # A pickled handle does not know that its id is current.
+            if route.durable or (route.may_be_outdated and route.actor != member._ref.id):
+                with runtime.lock:
+                    runtime.session.actors.bind(route, member._ref.id)
+        self._is_durable = self.name is not None and view.members[0]._route.durable is not None
         with runtime.lock:  # The ref's error is a signal, which must not be printed.
             runtime.session.references.unhandled_errors.dismiss(view.outdated.key)
             runtime.session.references.unhandled_errors.passed_on(view.outdated.key)
@@ -135,16 +158,19 @@ class Membership:
         try:
             return call(self.coordinator, method, *args)
         except errors.ActorDiedError:
-            if not (self._is_stored and self._follow_name()):
+            route = self.coordinator._route
+            # A resumed actor's timer may fire before its program has created the group again.
+            is_early = self._is_stored and (route.successor is not None or route.name is None)
+            attempts = _LOOKUPS_MAX if is_early else 1
+            if not ((self._is_stored or self._is_durable) and self._look_up(attempts)):
                 raise
         return call(self.coordinator, method, *args)
 
-    def _follow_name(self) -> bool:
+    def _look_up(self, attempts: int) -> bool:
         """Attach to the group that has this name now, and return whether there is one."""
         route, receiver = self.coordinator._route, self.runtime.receiver
         namespace, name = route.name or (None, self.name or "")  # Release 0.2 stored no namespace.
-        # A resumed actor's timer may fire before its program has created the group again.
-        for _attempt in range(_LOOKUPS_MAX if route.is_served or route.name is None else 1):
+        for _attempt in range(attempts):
             found = named_handle(name, namespace)
             if found is not None and found._class_name.startswith(GROUP_CLASS_PREFIX):
                 self._attach(found)

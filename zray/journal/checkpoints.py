@@ -125,7 +125,7 @@ class PendingCall(NamedTuple):
 
     actor: ActorId
     flags: Sequence[Any]
-    """ActorRoute.flags()."""
+    """A row of RouteFields."""
     method: MethodField
     """Empty in a watch, unless that watches a key."""
     retries: int

@@ -8,6 +8,7 @@ never unpickles.
 from __future__ import annotations
 
 import copy
+import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple, cast
@@ -64,6 +65,9 @@ ATTEMPT = 25
 """An AttemptRecord (actors/recovery/attempts.py)."""
 FENCING = 40
 """A row of Fencing (actors/recovery/fencing.py)."""
+SUBSCRIPTIONS = 41
+"""[whether it replaces the earlier records, rows of SubscriptionChange], from cluster version 6
+(actors/recovery/subscriptions.py)."""
 
 _RETIRED = 10
 """A kind that nothing writes any more, and that no reader needs."""
@@ -75,6 +79,25 @@ class Fencing(NamedTuple):
     actor: ActorId
     offset: int
     token: int
+
+    @classmethod
+    def after_loss(cls, known: int = 0) -> Fencing:
+        """Return the record for an outdated journal. No lost token is above the clock."""
+        return cls(b"", 0, max(known, time.time_ns() // 10**6))
+
+
+class SubscriptionChange(NamedTuple):
+    """A subscribe() or an unsubscribe() for a single actor."""
+
+    topic: str
+    namespace: str
+    method: str
+    prefix: bytes | None
+    """None removes all prefixes."""
+    row: bytes | None
+    """The packed Row of zray/topics/subscriptions.py, or None for a removal."""
+    follows_job: bool = False
+    """Whether the namespace is the anonymous one of the actor's job. Each run has a new one."""
 
 
 class JournaledCall:
@@ -147,6 +170,7 @@ class JournalContents:
         # A checkpoint does not reset the following.
         self._checkpointed_attempts: Sequence[AttemptRecord] = ()
         self.fencing: Fencing | None = None
+        self.subscriptions: list[SubscriptionChange] = []
         self.dedup_records: list[tuple[int, Any]] = []
         self.code: dict[bytes, bytes] = {}
         self.objects: dict[ObjectId, bytes | memoryview] = {}
@@ -256,6 +280,12 @@ class JournalContents:
     def _read_fencing(self, fields: list[Any]) -> None:
         self.fencing = Fencing(*fields)
 
+    def _read_subscriptions(self, fields: list[Any]) -> None:
+        is_snapshot, rows = fields
+        if is_snapshot:
+            self.subscriptions = []
+        self.subscriptions += (SubscriptionChange(*row) for row in rows)
+
     def _read_code(self, fields: list[bytes]) -> None:
         digest, data = fields
         self.code[digest] = data
@@ -276,6 +306,7 @@ class JournalContents:
         SENDING: _read_sending,
         ANSWERED: _read_answered,
         FENCING: _read_fencing,
+        SUBSCRIPTIONS: _read_subscriptions,
         CODE: _read_code,
         ABORTED: _read_aborted,
         ATTEMPT: _read_attempt,

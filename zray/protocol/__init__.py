@@ -18,6 +18,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     events.py             The field names of events, and the decoding of event batches.
     fields.py             The constrained types of message fields.
     ids.py                The ids of nodes, processes, tasks, objects and actors.
+    addresses.py          The lasting address of an actor.
     journal_records.py    The records from which lost actors are revived.
     knobs.py              Declares limits, and lets tests shrink them.
     known_classes.py      Bounds the task classes that a worker remembers.

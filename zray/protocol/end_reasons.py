@@ -10,6 +10,10 @@ CRASHED: Final = "crashed"
 UNREFERENCED: Final = "unreferenced"
 NODE_LOST: Final = "node lost"
 
+Ends = tuple[EndReason, ...]
+LOSS: Final[Ends] = (NODE_LOST,)
+ANY_END: Final[Ends] = (EXITED, KILLED, CRASHED, UNREFERENCED, NODE_LOST)
+
 NODE_STOPPED = "its node was stopped"
 """The reason in WORKER_DIED for a worker that ends with its node, which counts as NODE_LOST."""
 JOB_ENDED, NODE_STOPS = "its job has ended", "the node stops"

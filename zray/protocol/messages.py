@@ -12,6 +12,7 @@ from typing import Annotated, Any, ClassVar
 from msgspec import Meta, Raw
 
 from . import knobs
+from .addresses import Address
 from .codec import Message
 from .end_reasons import EndReason
 from .fields import (
@@ -1068,6 +1069,18 @@ class Group(Request, tag=67):
 
     op: str
     arguments: list[Any]
+
+
+class Resolve(Request, tag=239):
+    """Asks where the actor of an address is. It replaces HAS_DURABLE_STATE and MAY_REVIVE.
+
+    The reply is [that of NAMED_ACTOR, false if the address has ended]. Without `holder_ref`, the
+    node reads only the catalog, and so waits for no revival.
+    """
+
+    since = 6
+    address: Address
+    holder_ref: ObjectId | None
 
 
 class HasDurableState(Request, tag=77):

@@ -17,6 +17,7 @@ from msgspec.structs import astuple, replace
 from zray.errors import OptionError
 
 from . import knobs
+from .addresses import DURABLE, HOLDER, Address
 from .codec import Row, convert
 from .fields import Amounts, Count, GroupId, Integer, ObjectId, Seconds
 from .ids import PROCESS_ID_BYTES
@@ -112,9 +113,12 @@ class DurableSpec(NamedTuple):
         return "" if is_anonymous(self.namespace) and self.directory else self.namespace
 
     @property
+    def address(self) -> Address:
+        return Address(self.stable_namespace, self.name, self.token, DURABLE)
+
+    @property
     def identity(self) -> bytes:
-        """A value that is equal for all actors that have had or will have this state."""
-        return ascii((self.token, self.stable_namespace, self.name)).encode()
+        return self.address.identity
 
     @property
     def hash_seed(self) -> str:
@@ -227,6 +231,13 @@ class HandleSpec(Struct, frozen=True, omit_defaults=True, rename=_STORED_KEYS):
     max_pending_calls: int = -1
     durable: DurableSpec | None = None
     data_only: bool = False
+    address: Address | None = None  # That of a revivable actor. `durable` implies its own.
+    ends_with_id: bool = False  # It has a name and a journal, but nothing revives it.
+
+    def identity(self, actor: bytes) -> bytes:
+        """Return the identity of the address of an actor with this spec, or else its id."""
+        lasting = self.durable or self.address
+        return actor if lasting is None else lasting.identity
 
     @property
     def is_journaled(self) -> bool:
@@ -236,6 +247,25 @@ class HandleSpec(Struct, frozen=True, omit_defaults=True, rename=_STORED_KEYS):
     def has_order(self) -> bool:
         """Whether the actor runs each caller's calls in order, within each concurrency group."""
         return not self.is_async and self.max_concurrency == 1
+
+
+class Found(NamedTuple):
+    """The live actor that has a name."""
+
+    actor: bytes
+    spec: HandleSpec
+
+    def has(self, address: Address) -> bool:
+        return address.kind == HOLDER or self.spec.identity(self.actor) == address.identity
+
+
+class Resolution(NamedTuple):
+    """The reply to RESOLVE."""
+
+    found: Found | None
+    """The holder of the address's name, which may have another address."""
+    may_return: bool
+    """False if the address has ended."""
 
 
 class ActorSpec(HandleSpec, frozen=True):
@@ -289,7 +319,7 @@ _REQUIRED_KEYS = {
 }
 _SPARSE_KEYS = {
     *("durable", "data_only", "restart_policy", "has_max_concurrency", "script_modules"),
-    *("keeps_references", "pins", "creator"),
+    *("keeps_references", "pins", "creator", "address", "ends_with_id"),
 }
 """The keys of a spec that are stored only if they are set, as those of a Lifecycle are."""
 

@@ -13,6 +13,7 @@ clocks, start no threads and never pickle; zray/client is their I/O layer.
     ready_tasks.py          batching of tasks whose dependencies have resolved
     worker_leases.py        leased workers, which receive tasks directly
     actor_submitter.py      ordered delivery of actor calls across restarts
+    route_fields.py         the properties of an actor that its handles carry
     routes.py               the location and the pending calls of one actor
     unreachable_actors.py   calls to actors that the cluster version puts out of reach
     watches.py              the pending results of zray.watch()

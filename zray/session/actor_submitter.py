@@ -13,11 +13,13 @@ The node decides whether an actor restarts, and reports which calls had started 
 incarnation. Those use up a retry; the others simply go to the next incarnation. If only the
 connection was lost, all calls without an outcome are sent again.
 
-The route of a durable actor outlives the actor's id. Its calls then wait until the I/O layer has
-looked for the actor under its name (zray/client/durable_routes.py).
+A process has one route for each address (zray/protocol/addresses.py). That route is *bound* to an
+id, *away* (UNBOUND) or *ended*. While the actor is away, a call waits for one lookup
+(zray/client/resolver.py), and a persistent call waits until the actor is back or the address has
+ended. Calls in flight are repeated only to the same journal.
 
-If a served object dies, the calls that it has certainly not run move to an unbound route, and from
-there to the route of the name's next holder (zray/client/name_lookup.py).
+The address of a served object's name means any holder. If such an object dies, the calls that it
+has certainly not run move to the route of that address, and from there to the next holder's route.
 """
 
 from collections import deque
@@ -31,10 +33,11 @@ from msgspec.structs import replace
 
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import knobs, messages, outcome
+from zray.protocol.addresses import DURABLE, HOLDER, INFERRED, Address
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.deadlines import slack_of, without_inherited
-from zray.protocol.end_reasons import NODE_LOST, EndReason
+from zray.protocol.end_reasons import ANY_END, LOSS, NODE_LOST, EndReason
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
     TASK_NUMBER_MAX,
@@ -52,7 +55,6 @@ from zray.protocol.limits import (
 from zray.protocol.method_names import group_of, is_pinned, key_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import NOTHING_LOST, MethodCall
-from zray.protocol.specs import DurableSpec
 
 from .outbox import Outbox
 from .reference_counter import ReferenceCounter, RefKey
@@ -73,6 +75,8 @@ from .routes import (
 )
 
 _ALL = slice(None)
+_AFTER_ALL = 1 << 30
+"""The incarnation number of a dead actor."""
 _WITH_OBJECTS = bytes([outcome.RECORD])
 
 
@@ -97,20 +101,16 @@ class ActorSubmitter:
         """Remote processes that apply backpressure. Calls to them wait here."""
         self.unlocated: dict[ActorId, ActorRoute] = {}
         """Routes whose calls wait for an ACTOR_STATE, so some thread must read the transport."""
-        self.has_journaled_actor = False
-        """Whether such an actor runs here, whose handles may be a part of its state."""
-        self.durable: WeakValueDictionary[bytes, ActorRoute] = WeakValueDictionary()
-        """The routes of durable actors by identity. Only the bound ones are in `routes`, so an
+        self.by_address: WeakValueDictionary[bytes, ActorRoute] = WeakValueDictionary()
+        """The routes with addresses, by identity. Only the bound ones are in `routes`, so an
         unbound one goes with its last handle and call."""
         self.on_unbound_call: Callable[[], None] = lambda: None
         """Called if a call waits on an unbound route."""
-        self.by_name: WeakValueDictionary[ActorName, ActorRoute] = WeakValueDictionary()
-        """The routes that stand for names. Their predecessors and their calls keep them alive."""
         self.last_accepted: Callable[[bytes], int | None] = lambda _cause: None
         """Returns this process's last call that a served object had accepted, if its cause of
         death says so. Set by the I/O layer, because a session never unpickles."""
         self.on_death: Callable[[], None] = lambda: None
-        """Called after a route has become DEAD."""
+        """Called after a route has ended."""
 
     @property
     def work_count(self) -> int:
@@ -129,8 +129,16 @@ class ActorSubmitter:
             route = self.routes[actor] = ActorRoute(actor, max_pending_calls)
         return route
 
+    def watch(self, actor: ActorId, max_pending_calls: int) -> ActorRoute:
+        """Return the route of an id, and subscribe to its state."""
+        route = self.route(actor, max_pending_calls)
+        if not route.watched:
+            route.watched = True
+            self.outbox.call(messages.WatchActor(actor))
+        return route
+
     def route_of(self, identity: bytes) -> ActorRoute | None:
-        return self.routes.get(identity) or self.durable.get(identity)
+        return self.by_address.get(identity) or self.routes.get(identity)
 
     def call(self, route: ActorRoute, call: ActorCall) -> None:
         """Add a call. If its arguments are None, it blocks the later calls of its queue."""
@@ -494,26 +502,16 @@ class ActorSubmitter:
         route = self.routes.get(actor)
         if route is None or incarnation < route.incarnation or route.state == DEAD:
             return
-        route.was_alive = route.was_alive or state != DEAD
-        if state == DEAD and route.durable is not None:
-            self.references.actor_died(actor, cause, reported=bool(route.pending))
-            self._unbind(route, cause)
+        if state == DEAD:
+            self._id_ended(route, cause)
             return
-        if state == DEAD and route.is_served and route.name is not None:
-            self._follow_name(route, route.name, cause)
-            return
-        if -1 < route.incarnation < incarnation and state != DEAD:
+        route.was_alive = True
+        if -1 < route.incarnation < incarnation:
             is_known = last_started == NOTHING_LOST or incarnation == route.incarnation + 1
             self._on_restart(route, cause, last_started if is_known else None)
-        if state == DEAD:
-            route.cause = cause  # First, because repair_after_interrupt() needs it.
         is_same_incarnation = route.incarnation == incarnation
         route.incarnation = incarnation
         route.state = state
-        if state == DEAD:
-            self.references.actor_died(actor, cause, reported=bool(route.pending))
-            self._on_death(route, cause)
-            return
         if incarnation <= route.last_dead_incarnation:
             return
         if process is not None and endpoint is not None and process != route.process:
@@ -550,64 +548,163 @@ class ActorSubmitter:
         route = self.routes.get(actor)
         if route is not None and route.state != DEAD:
             route.cause, route.end_reason = cause, reason
-            is_held = route.is_stored or (self.has_journaled_actor and route.is_journaled)
-            if reason == NODE_LOST and is_held and route.name and not route.is_served:
-                # The actor may be revived under a new id. Calls that it may have run must fail.
-                route.is_stored = route.is_served = route.durable is None
-                if route.is_served and route.was_alive:
-                    self._fail_sent(route, cause)
-            self.state_changed(actor, DEAD, None, None, 1 << 30, cause)
+            self._id_ended(route, cause)
 
-    def _fail_sent(self, route: ActorRoute, cause: bytes) -> None:
-        for call in self._in_flight(route):
-            self.fail(route, call.number, cause)
+    def _id_ended(self, route: ActorRoute, cause: bytes) -> None:
+        route.cause = cause  # First, because repair_after_interrupt() needs it.
+        self.references.actor_died(route.actor, cause, reported=bool(route.pending))
+        if route.address is not None and route.end_reason in route.returns_after:
+            self._unbind(route, spares_unsent=route.end_reason == NODE_LOST)
+        else:
+            self._end(route)
 
-    # -- Following a name ------------------------------------------------------------------------
+    def _end(self, route: ActorRoute) -> None:
+        """End a route for good. Its calls fail, unless they may go to its name's next holder."""
+        cause = route.cause
+        if route.name is None or route.end_reason not in route.follows_after:
+            route.incarnation, route.state = _AFTER_ALL, DEAD
+            self._on_death(route, cause)
+            return
+        if route.is_journaled or not route.follows_name:
+            sent = [call.number for call in self._in_flight(route)]
+            sent += [number for number in route.pending if number <= route.last_interrupted]
+            self.fail_calls(route, sent, cause, even_persistent=True)
+        holder = self.holder_route(route.name, route.actor, cause)
+        holder.has_ended = False
+        route.successor, route.state = holder, DEAD
+        self._on_restart(route, cause, self.last_accepted(cause))
+        self._pass_on_outgoing(route)
+        self.dirty.pop(route.actor, None)
+        self.on_death()
+        if route.ends_timers:
+            self.routes.pop(route.actor, None)
+        else:  # The calls of a handle that is loaded later must not lag behind.
+            self.routes.setdefault(route.actor, route)
 
-    def awaiting_lookup(self) -> list[ActorRoute]:
-        """Return the unbound routes that have calls."""
-        durable = [each for each in self.durable.values() if each.state == UNBOUND and each.pending]
-        return durable + [each for each in self.by_name.values() if each.outgoing]
+    # -- Addresses -------------------------------------------------------------------------------
 
-    def route_by_name(self, name: ActorName, actor: ActorId, cause: bytes) -> ActorRoute:
-        """Return the unbound route of a name. Its calls fail with `cause` if it has no holder."""
-        route = self.by_name.get(name)
+    def address_route(self, address: Address, actor: ActorId) -> ActorRoute:
+        """Return the route of an address. A new one is unbound."""
+        route = self.by_address.get(address.identity)
         if route is None:
-            route = self.by_name[name] = ActorRoute(actor, -1)
-            route.state, route.name = UNBOUND, name
+            route = ActorRoute(actor, -1)
+            route.state, route.watched = UNBOUND, True
+            self._set_address(route, address)
+        return route
+
+    def _set_address(self, route: ActorRoute, address: Address) -> None:
+        route.address, route.identity = address, address.identity
+        route.returns_after = ANY_END if address.kind == DURABLE else LOSS
+        self.by_address[route.identity] = route
+
+    def revivable_route(
+        self, address: Address, actor: ActorId, max_pending_calls: int, is_current: bool
+    ) -> ActorRoute:
+        """Return the route of an address. A new one tries the id, so that it needs no GCS."""
+        route = self.by_address.get(address.identity)
+        if route is None or (route.state == DEAD and is_current and route.actor != actor):
+            route = self.watch(actor, max_pending_calls)
+            if route.name is None or address.kind != INFERRED:  # A named route knows better.
+                self._set_address(route, address)
+        elif route.state != DEAD:
+            if address.kind != INFERRED:
+                route.address = address
+            if is_current:
+                self.bind(route, actor)
+        return route
+
+    def holder_route(self, name: ActorName, actor: ActorId, cause: bytes) -> ActorRoute:
+        """Return the route of a name. Its calls fail with `cause` if the name has no holder."""
+        route = self.address_route(Address(*name, "", HOLDER), actor)
+        route.name = name
         if not route.pending:
             route.cause = cause
         return route
 
-    def _follow_name(self, route: ActorRoute, name: ActorName, cause: bytes) -> None:
-        """End the route of a served object, and pass on the calls that may be sent again."""
-        route.successor = self.route_by_name(name, route.actor, cause)
-        if route.is_stored:
-            route.successor.is_stored, route.successor.end_reason = True, None
-        route.cause, route.state = cause, DEAD
-        self.references.actor_died(route.actor, cause, reported=bool(route.pending))
-        self._on_restart(route, cause, self.last_accepted(cause))
-        pinned = [row.number for row in route.outgoing if is_pinned(row.method)]
-        self.fail_calls(route, pinned, even_persistent=True)
-        self.pass_on_outgoing(route)
-        self.dirty.pop(route.actor, None)
-        self.on_death()
-        if not route.is_stored:  # The calls of a handle that is loaded later must not lag behind.
-            self.routes.pop(route.actor, None)
+    def bind(self, route: ActorRoute, actor: ActorId) -> None:
+        """Direct the route of an address to the actor's current id."""
+        if route.state != UNBOUND:
+            if route.actor == actor or route.state == DEAD:
+                return
+            self._unbind(route, spares_unsent=True)  # The notice of the old id's end is unread.
+        if self.unlocated.get(route.actor) is route:
+            del self.unlocated[route.actor]
+        route.outgoing = [replace(row, actor=actor) for row in route.outgoing]
+        route.end_reason, route.has_ended = None, False
+        route.bindings += 1
+        route.actor, route.state, self.routes[actor] = actor, PENDING, route
+        self._update_unlocated(route)
+        self.outbox.call(messages.WatchActor(actor))
 
-    def pass_on_outgoing(self, route: ActorRoute) -> None:
-        """Move a route's unsent calls to its successor."""
+    def _unbind(self, route: ActorRoute, *, spares_unsent: bool) -> None:
+        """Make a route wait for a lookup. Unsent calls may have been made after a revival."""
+        self._detach(route)
+        sent = self._in_flight(route)
+        interrupted = [call.number for call in sent]
+        route.last_interrupted = max([route.last_interrupted, *interrupted])
+        self._resend(route, sent)
+        route.state, route.keepalive = UNBOUND, None
+        route.incarnation = route.last_dead_incarnation = -1
+        self.dirty.pop(route.actor, None)
+        if self.routes.get(route.actor) is route:
+            del self.routes[route.actor]
+        failed = [each for each in route.pending if each <= route.last_interrupted]
+        self.fail_calls(
+            route, failed if spares_unsent else [*route.pending], route.cause, even_persistent=False
+        )
+        if route.has_ended:
+            self.on_death()
+        if route.pending:
+            self.on_unbound_call()
+
+    def awaiting_lookup(self) -> list[ActorRoute]:
+        return [each for each in self.by_address.values() if self.waiting_calls(each)]
+
+    @staticmethod
+    def waiting_calls(route: ActorRoute) -> list[int]:
+        """Return the calls whose fate the next lookup decides."""
+        if route.is_holder:
+            return [row.number for row in route.outgoing]
+        return [*route.pending] if route.state == UNBOUND else []
+
+    def on_absent(self, route: ActorRoute, numbers: list[int], *, may_return: bool) -> None:
+        """Handle a lookup that has found no actor. `numbers` are the calls from before it."""
+        if route.state != UNBOUND:
+            return  # The node reports the end of a bound id, with its reason.
+        route.has_ended = not may_return
+        if may_return or route.durable or route.is_holder:  # A creation reuses those addresses.
+            self.fail_calls(route, numbers, route.cause, even_persistent=not may_return)
+            if route.has_ended:
+                self.on_death()
+        else:
+            self._end(route)
+
+    def forward(self, route: ActorRoute, target: ActorRoute) -> None:
+        """Handle a lookup that has found an actor with a route of its own."""
+        if DEAD in (route.state, target.state):
+            return
+        if not route.is_holder:  # Its inferred token is an earlier id of the target's journal.
+            if route.state != UNBOUND:
+                self._unbind(route, spares_unsent=True)
+            route.state, route.end_reason, self.routes[route.actor] = DEAD, NODE_LOST, route
+            target.follows_after = target.follows_after or route.follows_after
+        route.successor, route.has_ended = target, False
+        self._pass_on_outgoing(route)
+
+    def _pass_on_outgoing(self, route: ActorRoute) -> None:
+        """Move a route's unsent calls to its successor, and fail those that are for its own id."""
+        if pinned := [row.number for row in route.outgoing if is_pinned(row.method)]:
+            self.fail_calls(route, pinned, route.cause, even_persistent=True)
         if self._pass_on(route, [route.pending[row.number] for row in route.outgoing]):
             route.outgoing = []
             self._update_unlocated(route)
 
     def _pass_on(self, route: ActorRoute, calls: list[ActorCall]) -> bool:
         """Move ready calls to the route's successor. Return False if that has died."""
-        target = route.successor
-        if target is not None and target.state == UNBOUND and target.successor is not None:
-            target = target if target.successor.state == DEAD else target.successor
+        target = route.next_hop()
+        while target is not None and (hop := target.next_hop()) is not None:
+            target = hop
         if target is None or target.state == DEAD:
-            route.successor = None
             return False
         if not calls:
             return True
@@ -633,52 +730,14 @@ class ActorSubmitter:
             self.on_unbound_call()
         return True
 
-    # -- Durable actors --------------------------------------------------------------------------
-
-    def durable_route(self, spec: DurableSpec, actor: ActorId, cause: bytes) -> ActorRoute:
-        """Return the route of a durable actor. A new one is unbound, and fails with `cause`."""
-        route = self.durable.get(spec.identity)
-        if route is None:
-            route = ActorRoute(actor, -1)
-            route.durable, route.identity, route.state = spec, spec.identity, UNBOUND
-            route.is_journaled, route.watched, route.cause = True, True, cause
-            self.durable[spec.identity] = route
-        return route
-
-    def bind(self, route: ActorRoute, actor: ActorId) -> None:
-        """Direct a durable route to the actor's current id."""
-        if route.state != UNBOUND:
-            if route.actor == actor:
-                return
-            self._unbind(route, route.cause)  # The notice of the old id's death is still unread.
-        if self.unlocated.get(route.actor) is route:
-            del self.unlocated[route.actor]
-        route.outgoing = [replace(row, actor=actor) for row in route.outgoing]
-        route.end_reason = None
-        route.actor, route.state, self.routes[actor] = actor, PENDING, route
-        self._update_unlocated(route)
-        self.outbox.call(messages.WatchActor(actor))
-
-    def _unbind(self, route: ActorRoute, cause: bytes) -> None:
-        self._detach(route)
-        self._resend(route, self._in_flight(route))
-        route.cause, route.state, route.keepalive = cause, UNBOUND, None
-        route.incarnation = route.last_dead_incarnation = -1
-        self.dirty.pop(route.actor, None)
-        if self.routes.get(route.actor) is route:
-            del self.routes[route.actor]
-        self.fail_calls(route, [*route.pending], even_persistent=False)
-        if route.pending:
-            self.on_unbound_call()
-
     def fail_calls(
-        self, route: ActorRoute, numbers: Iterable[int], *, even_persistent: bool
+        self, route: ActorRoute, numbers: Iterable[int], cause: bytes, *, even_persistent: bool
     ) -> None:
-        """Fail these calls of an unbound route with the cause of the actor's death."""
+        """Fail these calls of a route that has no worker."""
         for number in numbers:
             call = route.pending.get(number)
             if call is not None and (even_persistent or call.retries_left > PERSISTENT):
-                self.fail(route, number, route.cause)
+                self.fail(route, number, cause)
             elif call is not None and number in self.cancelled:
                 self.fail(route, number, self.cancelled[number])
         route.outgoing = [row for row in route.outgoing if row.number in route.pending]

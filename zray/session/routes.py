@@ -8,13 +8,23 @@ from typing import Any, NamedTuple
 
 from zray.errors import PendingCallsLimitError
 from zray.protocol import knobs
+from zray.protocol.addresses import HOLDER, INFERRED, REVIVABLE, Address
 from zray.protocol.deadlines import Deadline
-from zray.protocol.end_reasons import EndReason
+from zray.protocol.end_reasons import ANY_END, EndReason, Ends
 from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
-from zray.protocol.method_names import DELETE_KEY, KILL_KEY, MethodField, key_of, name_of
+from zray.protocol.method_names import (
+    DELETE_KEY,
+    KILL_KEY,
+    STORE_SUBSCRIPTIONS,
+    MethodField,
+    key_of,
+    name_of,
+)
 from zray.protocol.rows import MethodCall
 from zray.protocol.specs import DurableSpec
+
+from .route_fields import NO_ADDRESS, RouteFields
 
 CALL_BATCH_SIZE, REMOTE_CALL_BATCH_SIZE = 64, 256
 """The batch size in a stream of calls. A message to another node wakes six threads."""
@@ -24,15 +34,14 @@ _BATCH_DIVISOR = 4
 """A batch may grow to a quarter of the pending calls, because the actor has enough work."""
 PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
 UNBOUND = "UNBOUND"
-"""The state of a route whose calls wait for the lookup of a name. A durable actor's route is then
-bound to the new id. Any other stands for the name, and passes its calls to the holder's route."""
+"""The state of a route whose actor is away, so that its calls wait for a lookup of its address."""
 ActorName = tuple[str, str]
 """A namespace and a name."""
 QueueKey = int | tuple[bytes, str | bytes]
 """A call's number, or its sending key and the key or concurrency group that it calls."""
 PERSISTENT = -2
-"""A call with this number of retries, or a lower one, waits for a durable actor as long as that has
-state. The distance below counts the retries after a listed exception. Checkpoints store both."""
+"""A call with this number of retries, or a lower one, waits for an actor until its address has
+ended. The distance below counts the retries after a listed exception. Checkpoints store both."""
 _ENDLESS = 1 << 40
 is_from_timer: ContextVar[bool] = ContextVar("zray_is_from_timer", default=False)
 """Set while a timer submits its call, which neither waits for blocked calls nor blocks others."""
@@ -114,25 +123,29 @@ class ActorRoute:
     __slots__ = (
         "__weakref__",
         "actor",
+        "address",
         "batch_size",
         "batch_size_min",
+        "bindings",
         "cause",
         "class_name",
         "data_only",
         "durable",
         "end_reason",
         "excused_below",
+        "follows_after",
+        "has_ended",
+        "has_handles",
         "has_order",
         "highest_overtaking",
         "identity",
         "incarnation",
         "is_journaled",
-        "is_served",
         "is_shard",
-        "is_stored",
         "keepalive",
         "key_calls",
         "last_dead_incarnation",
+        "last_interrupted",
         "max_pending_calls",
         "name",
         "outgoing",
@@ -140,8 +153,8 @@ class ActorRoute:
         "pending",
         "pending_bytes",
         "process",
-        "reconnected",
         "resent",
+        "returns_after",
         "state",
         "successor",
         "transferred",
@@ -153,23 +166,30 @@ class ActorRoute:
 
     def __init__(self, actor: ActorId, max_pending_calls: int) -> None:
         self.actor = actor
+        self.address: Address | None = None
+        """None if the actor ends with its id."""
         self.durable: DurableSpec | None = None
         self.identity: bytes = actor
-        """The actor's id, or DurableSpec.identity."""
+        """Address.identity, or else the actor's id."""
+        self.returns_after: Ends = ()
+        """The ends of an id after which the actor may come back."""
+        self.has_ended = False
+        """The address of an unbound route had ended at the last lookup. A creation may reuse it."""
+        self.bindings = 0
+        """Counts the ids that the route has had, which identifies an outdated lookup."""
+        self.last_interrupted = 0
+        """The last call that was in flight when an id ended. Only that journal may get it again."""
+        self.has_handles = False
         self.keepalive: object = None
-        """A reference to a durable actor whose handles have only earlier ids."""
+        """A reference to an actor whose handles have only earlier ids."""
         self.name: ActorName | None = None
         """The name under which a handle was created or looked up."""
-        self.is_served = False
-        """Calls follow the name after a death: the actor is served, or is of an earlier run."""
+        self.follows_after: Ends = ()
+        """The final ends after which calls go to the next holder of the name."""
+        self.successor: ActorRoute | None = None
+        """The route that takes this one's calls. All calls to one id need one route, for order."""
         self.is_shard = False
         """Set before a call to a shard of KeyedActors that names no key."""
-        self.is_stored = False
-        """A stored value has a handle of this named actor, which may since have been revived."""
-        self.successor: ActorRoute | None = None
-        """The unbound route that takes a dead route's calls, or the route that takes those."""
-        self.reconnected: tuple[object, ActorRoute] | None = None
-        """A later session of this process, and its unbound route for this name."""
         self.class_name = ""
         """Set by its handles, for the state API."""
         self.owner = ""
@@ -214,32 +234,78 @@ class ActorRoute:
         self.resent = False
         """Calls of a dead incarnation wait to be resent. A late reply may still complete them."""
 
-    def flags(self) -> tuple[Any, ...]:
-        """Return the properties of the actor that another process needs for a route of its own."""
+    def row(self) -> tuple[Any, ...]:
+        """Return the stored RouteFields, from which another process makes a route of its own."""
+        # An earlier run's handle needs no other holder once its own actor has answered.
+        is_confirmed = self.address is not None and self.was_alive and self.state != DEAD
+        has_holder = self.successor is not None and self.successor.is_holder
+        follows = has_holder or (self.follows_name and not is_confirmed)
+        address: tuple[str, ...] | None = None
+        if self.address is None and self.is_journaled and self.name:
+            address = NO_ADDRESS
+        elif self.address is not None and self.address.kind == REVIVABLE:
+            address = (*self.address,)
+        names = (self.name, None) if follows else (None, self.name)
         flags = self.data_only, self.is_journaled, self.has_order
-        if self.is_served and self.name is not None:
-            return (*flags, None, self.name)
-        if self.name is not None and self.durable is None:
-            return (*flags, None, None, self.name)
-        return flags if self.durable is None else (*flags, self.durable)
+        return RouteFields(*flags, self.durable, *names, address).row(self.actor)
+
+    @property
+    def follows_name(self) -> bool:
+        """Whether the actor is a served object, or that of an earlier run."""
+        return self.follows_after == ANY_END
+
+    @property
+    def is_holder(self) -> bool:
+        """Whether the route stands for any holder of a name, and only forwards its calls."""
+        return self.address is not None and self.address.kind == HOLDER
+
+    @property
+    def is_inferred(self) -> bool:
+        return self.address is not None and self.address.kind == INFERRED
+
+    @property
+    def may_be_outdated(self) -> bool:
+        """Whether the actor may have another id by now."""
+        if self.address is None or self.state == DEAD:
+            return False
+        has_unread_end = self.last_dead_incarnation > self.incarnation
+        return self.state == UNBOUND or has_unread_end or not self.was_alive
+
+    def current(self) -> "ActorRoute":
+        """Return the route that has replaced one with an inferred address, or else this one."""
+        successor = self.successor
+        return self if successor is None or successor.is_holder else successor.current()
+
+    def next_hop(self) -> "ActorRoute | None":
+        if self.successor is not None and self.successor.state == DEAD and self.is_holder:
+            self.successor = None  # The name must be looked up again.
+        return self.successor
 
     def destination(self) -> "ActorRoute":
         """Return the route for a new call, which must not overtake the calls that wait here."""
-        successor = self.successor
+        successor = self.next_hop()
         if successor is None or self.wait_queues:
             return self
-        if successor.state == DEAD:
-            self.successor = None  # The name must be looked up again.
-            return self
-        if successor.state == UNBOUND and successor.durable is None and not successor.pending:
+        if successor.is_holder and not successor.pending:
             successor.cause = self.cause  # Handles of several dead actors may share it.
         return successor.destination()
 
     @property
     def is_gone(self) -> bool:
-        """Whether the actor is dead, and no holder of its name is expected to take its calls."""
-        by_name = self.successor if self.is_stored else None
-        return self.state == DEAD and (by_name is None or by_name.end_reason is not None)
+        """Whether the address has ended, and with it the timers that call the actor."""
+        route = self.current()
+        if route.state != DEAD:
+            return route.has_ended
+        return route.successor is None or route.ends_timers or route.successor.has_ended
+
+    @property
+    def ends_timers(self) -> bool:
+        """Whether timers end with this id while calls follow its name, as for a served object."""
+        return self.was_alive and self.follows_name and self.address is None
+
+    def is_final(self, reason: EndReason) -> bool:
+        """Return whether the actor cannot come back after its id has ended for this reason."""
+        return self.has_ended or reason not in self.returns_after
 
     @property
     def work_count(self) -> int:
@@ -249,7 +315,11 @@ class ActorRoute:
         """Note a new call, and count the earlier ones that share its max_pending_calls."""
         key, pending = key_of(method), self.pending.keys()
         if key is None:
-            return -1 if self.key_calls else self.work_count  # A shard itself has no limit.
+            if self.key_calls or method == STORE_SUBSCRIPTIONS:  # A shard itself has no limit.
+                return -1
+            if (count := self.work_count) >= self.max_pending_calls and self.address:
+                count -= sum(each.method == STORE_SUBSCRIPTIONS for each in self.pending.values())
+            return count
         if name_of(method) in (KILL_KEY, DELETE_KEY):
             return -1
         if len(self.key_calls) > 2 * len(pending):

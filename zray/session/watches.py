@@ -9,6 +9,7 @@ answers when the key ends (a long poll). The end of the shard resolves that call
 """
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from zray.protocol import messages
 from zray.protocol.end_reasons import KILLED, EndReason
@@ -19,10 +20,17 @@ from .actor_submitter import ActorSubmitter
 from .reference_counter import ReferenceCounter
 from .routes import ActorCall, ActorRoute, from_timer
 
-EncodeEnd = Callable[[ActorId, EndReason, bytes], bytes]
-"""Returns the outcome of a watch, given the actor, the reason and the error of its callers."""
+EncodeEnd = Callable[[ActorId, EndReason, bytes, bool], bytes]
+"""Returns the outcome of a watch, given the actor, the reason, its callers' error and is_final."""
 _EMPTY_TUPLE = b"\x80\x05)."
 """The pickle of (), as a constant because a session never pickles."""
+
+
+class Watch(NamedTuple):
+    """The watch of one id. Its route may be bound to another one before the end is reported."""
+
+    actor: ActorId
+    route: ActorRoute
 
 
 class Watches:
@@ -30,10 +38,10 @@ class Watches:
 
     def __init__(self, references: ReferenceCounter, actors: ActorSubmitter) -> None:
         self._references, self._actors = references, actors
-        self.pending: dict[int, ActorId] = {}
-        """The watched actor, by the object number of the watch."""
+        self.pending: dict[int, Watch] = {}
+        """The watches by their object numbers."""
         self._by_actor: dict[ActorId, set[int]] = {}
-        self.encode_end: EncodeEnd = lambda _actor, _reason, cause: cause
+        self.encode_end: EncodeEnd = lambda _actor, _reason, cause, _is_final: cause
         """Set by the I/O layer, because a session never pickles."""
         references.watches, references.watch_dropped = self, self._on_dropped
         actors.end_of = self._end_of_shard
@@ -50,11 +58,12 @@ class Watches:
 
     def _end_of_shard(self, shard: ActorRoute) -> bytes:
         # A durable shard has no reason if it has ended with an earlier job.
-        return self.encode_end(shard.actor, shard.end_reason or KILLED, shard.cause)
+        reason = shard.end_reason or KILLED
+        return self.encode_end(shard.actor, reason, shard.cause, shard.is_final(reason))
 
-    def add(self, number: int, actor: ActorId) -> None:
-        self._by_actor.setdefault(actor, set()).add(number)
-        self.pending[number] = actor
+    def add(self, number: int, route: ActorRoute) -> None:
+        self._by_actor.setdefault(route.actor, set()).add(number)
+        self.pending[number] = Watch(route.actor, route)
 
     def actor_ended(self, actor: ActorId, reason: EndReason, cause: bytes) -> None:
         """Resolve the watches of a dead actor."""
@@ -63,9 +72,9 @@ class Watches:
             return
         # The watcher has learned of the death, so it is not an unhandled error.
         self._references.actor_died(actor, cause, reported=True)
-        result = self.encode_end(actor, reason, cause)
-        for number in sorted(numbers):
-            self.resolve(number, result)
+        for number in sorted(numbers & self.pending.keys()):
+            is_final = self.pending[number].route.is_final(reason)
+            self.resolve(number, self.encode_end(actor, reason, cause, is_final))
 
     def resolve(self, number: int, result: bytes) -> bool:
         """Give a watch its outcome. Return False if the number is not that of a pending watch."""
@@ -90,7 +99,7 @@ class Watches:
             self._actors.fail(shard, number, _EMPTY_TUPLE)
 
     def _remove(self, number: int) -> None:
-        actor = self.pending.pop(number)
+        actor = self.pending.pop(number).actor
         numbers = self._by_actor[actor]
         numbers.discard(number)
         if not numbers:
@@ -98,5 +107,5 @@ class Watches:
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is broken."""
-        for number, actor in self.pending.items():
+        for number, (actor, _route) in self.pending.items():
             assert number in self._by_actor[actor], "a watch is missing from its actor's index"

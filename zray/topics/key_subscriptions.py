@@ -15,7 +15,7 @@ from zray import errors
 from zray.actor.handle import ActorMethod, wait_for_shard
 from zray.client.hooks import Library
 from zray.refs import ObjectRef
-from zray.session.routes import ActorRoute, persistent
+from zray.session.routes import UNBOUND, ActorRoute, persistent
 
 from .subscriptions import Row, await_leases
 
@@ -68,7 +68,7 @@ def unsubscribe_key(name: str, namespace: str, method: ActorMethod, prefix: byte
     try:
         return bool(_call_shard(method, "__zray_unsubscribe__", *arguments))
     except errors.ActorDiedError:
-        if method._route.durable is not None:
+        if method._route.state == UNBOUND:
             raise  # The subscription would come back with the shard.
         return False
 
@@ -80,8 +80,8 @@ def _own_shard(method: ActorMethod) -> OwnShard | None:
 
 def _call_shard(method: ActorMethod, name: str, *args: Any) -> Any:
     runtime, route, recorder = method._runtime, method._route, method._runtime.hooks.recorder
-    # A journaled actor waits for a durable shard that is not running, as in its other calls.
-    waits = route.durable is not None and recorder is not None and recorder.is_in_actor()
+    # A journaled actor waits for a shard that is away, as in its other calls.
+    waits = route.address is not None and recorder is not None and recorder.is_in_actor()
     number = runtime.actors.call(
         route, name, 1, args, {}, persistent(0) if waits else 0, method._ref
     )

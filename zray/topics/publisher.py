@@ -40,7 +40,7 @@ from zray.remote_function import refs_of
 from zray.serialization import blob
 from zray.serialization.exceptions import report_or_error_of
 from zray.serialization.plain_values import argument_for_gateway
-from zray.session.routes import DEAD, PENDING, UNBOUND
+from zray.session.routes import PENDING
 
 from .conflation import Held
 from .subscriptions import Delivery, Row, Subscription, Subscriptions, Sweeper
@@ -258,9 +258,7 @@ class Publisher(Library):
                 self._settle(topic, each)
                 backlog = min(len(each.backlog), len(each.route.pending))
                 is_heavy = backlog and each.backlog_bytes + nbytes > TOPIC_BACKLOG_BYTES_MAX
-                if each.may_revive:
-                    self._drop(topic, f"{each} {_AWAITS_REVIVAL}")
-                elif each.conflation is not None:
+                if each.conflation is not None:
                     conflated.append(each)
                 elif (is_heavy or backlog >= each.row.backlog) and is_bounded:
                     if is_heavy:
@@ -318,11 +316,7 @@ class Publisher(Library):
             return  # The subscriber has got the message, and its exception is reported as usual.
         if isinstance(error, errors.TaskCancelledError) and subscription.conflation is not None:
             return  # Another publisher's value has superseded it.
-        is_own = route.actor.startswith(self._runtime.connection.process)
-        if subscription.may_revive:
-            self._runtime.getter.mark_retrieved(number)
-            self._drop(topic, f"{subscription} {_AWAITS_REVIVAL}")
-        elif route.state == DEAD and not (route.was_alive or is_own):
+        if subscription.has_ended and not route.was_alive:
             self._runtime.getter.mark_retrieved(number)  # The row had outlived its subscriber.
         elif route.end_reason == UNREFERENCED:  # The program has given up this subscriber.
             self._runtime.getter.mark_retrieved(number)
@@ -330,9 +324,10 @@ class Publisher(Library):
             if not subscription.backlog:
                 text = "zray: %s has missed %d messages of topic %r: its last handle was dropped"
                 _log.warning(text, subscription, subscription.abandoned, topic.name)
-        elif route.state == UNBOUND and result == route.cause:
+        elif not subscription.has_ended and result == route.cause:
             self._runtime.getter.mark_retrieved(number)
-            self._drop(topic, f"{subscription} is durable and not running")
+            why = "is durable and not running" if route.durable else _AWAITS_REVIVAL
+            self._drop(topic, f"{subscription} {why}")
         else:
             self._drop(topic, f"{subscription} has not handled them ({error})")
 
@@ -479,7 +474,7 @@ class Publisher(Library):
     def _renew_stale(self) -> None:
         for topic in self._stale.copy():
             topic.renew()
-            topic.find_durable()
+            topic.find_absent()
             self._stale.pop(topic, None)
             self._runtime.connection.wakeup.set()  # The program's loop offers its message again.
 

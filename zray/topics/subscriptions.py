@@ -3,8 +3,7 @@
 A row's key consists of digests of the topic, the method, the prefix and the row's value. A cached
 row therefore never changes, and renewing a lease only lists the keys. The first process that sees
 that a subscriber has ended deletes its rows. The rows for the keys of KeyedActors are written by
-their shards (key_subscriptions.py). A revived actor without `durable=` has a new id, and moves its
-rows to that.
+their shards (key_subscriptions.py). A row names an address, so it outlives the id of its actor.
 """
 
 from __future__ import annotations
@@ -13,19 +12,18 @@ import hashlib
 import random
 import time
 from collections import deque
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.actor.handle import ActorMethod, _restore_weak_method
 from zray.groups.fan_out import Table
-from zray.protocol import messages
+from zray.protocol import addresses, messages, version
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.method_names import PINNED, STAMP, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import BRIDGES_NAMESPACE
 from zray.refs import ObjectRef
 from zray.serialization.routing_keys import unpack_key
-from zray.session.routes import UNBOUND
+from zray.session.routes import DEAD, UNBOUND
 
 from .conflation import Conflation, Held
 
@@ -39,7 +37,7 @@ METHOD_STEM_BYTES = 2 * _DIGEST_BYTES
 _LEASE_S, _CLUSTER_LEASE_S = 0.005, 0.02
 """A longer lease means fewer requests to the node, and a longer wait in subscribe()."""
 _CLOCK_DRIFT = 1.05
-_DURABLE_CHECK_S = 1.0
+_LOOKUP_INTERVAL_S = 1.0
 _SAMPLE_LEN = 4
 
 
@@ -80,7 +78,7 @@ class Subscription:
         self.key, self.row = key, row
         self.method = row.restore_method()
         self.route = self.method._route
-        if self.route.is_served:  # The name's next holder has subscriptions of its own.
+        if self.route.follows_after or self.route.is_inferred:  # A successor has its own rows.
             self.method._call_name = with_options(self.method._call_name, {PINNED: True})
         self.is_bridge = self.route.name is not None and self.route.name[0] == BRIDGES_NAMESPACE
         """Whether the subscriber is a gateway, which has none of the application's modules."""
@@ -94,19 +92,17 @@ class Subscription:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the actor has ended. A durable actor keeps its subscriptions when it resumes."""
-        return self.route.end_reason is not None and self.route.durable is None
-
-    @property
-    def may_revive(self) -> bool:
-        """Whether the actor was lost with a node, and may come back with this subscription."""
-        route = self.route
-        is_lost = route.end_reason == NODE_LOST and route.durable is None
-        return is_lost and self.row.is_journaled and route.name is not None
+        """Whether the actor has ended for good. A creation may reuse a durable address."""
+        return self.route.current().state == DEAD
 
     @property
     def held_count(self) -> int:
         return 0 if self.conflation is None else len(self.conflation.held)
+
+    def may_be_unreachable(self, runtime: CoreWorker) -> bool:
+        """Return whether a lost actor may be one of another remote driver, under version 5."""
+        is_unlinked = runtime.is_remote_driver and version.in_use() < addresses.SINCE
+        return is_unlinked and self.route.end_reason == NODE_LOST
 
     def stamped_name(self, message: Held) -> bytes:
         """Return the method field of a conflated message, by which the subscriber orders it."""
@@ -157,12 +153,12 @@ class Subscriptions:
         """Return the subscriptions for a message's key: one for each method, as in ZeroMQ.
 
         A method's longest matching prefix wins, which the shard of a key relies on. Those that
-        await a revival are included, so that their loss is counted.
+        are away are included, so that their loss is counted.
         """
         matches: dict[bytes, Subscription] = {}
         for length, by_prefix in self._by_prefix.items():
             for each in by_prefix.get(key[:length], ()):
-                if not each.has_ended or each.may_revive:
+                if not each.has_ended:
                     matches[each.key[:METHOD_STEM_BYTES]] = each
         return [*matches.values()]
 
@@ -188,14 +184,13 @@ class Subscriptions:
             ]
             self.by_key, self._by_prefix, self.valid_until = current, by_prefix, valid_until
 
-    def find_durable(self) -> None:
-        """Look up the durable subscribers whose actors this process does not know."""
+    def find_absent(self) -> None:
+        """Look up the subscribers that are away."""
         now = time.monotonic()
         for each in self.by_key.values():
-            is_unbound = each.route.durable is not None and each.route.state == UNBOUND
-            if is_unbound and now - each.sought_at >= _DURABLE_CHECK_S:
+            if each.route.state == UNBOUND and now - each.sought_at >= _LOOKUP_INTERVAL_S:
                 each.sought_at = now
-                self._runtime.actors.durable.resolve(each.route)
+                self._runtime.actors.resolver.resolve(each.route)
 
     def add(self, method: ActorMethod, row: Row) -> None:
         """Store a row, in place of any other for its method and prefix."""
@@ -216,19 +211,6 @@ class Subscriptions:
 
     def _stem(self, method: ActorMethod, prefix: bytes | None) -> bytes:
         return stem_of(self._topic, method._route.identity, method._name, prefix)
-
-
-def move_rows(runtime: CoreWorker, old: bytes, new: bytes, methods: Iterable[str]) -> None:
-    """Give a revived actor the rows of its earlier id. A repeat after a crash does no harm."""
-    table, names = Table(runtime, _TABLE), {digest(old, each): each for each in methods}
-    for key in table.keys(b""):
-        method = names.get(key[_DIGEST_BYTES:METHOD_STEM_BYTES])
-        if method is not None and (value := table.get(key)) is not None:
-            row = Row(*unpackb(value))
-            (_actor, *route_fields), *rest = row.method
-            value = packb(row._replace(method=[[new, *route_fields], *rest]))
-            table.put(stem_of(key[:_DIGEST_BYTES], new, method, row.prefix) + digest(value), value)
-            table.delete(key)
 
 
 class Sweeper:
@@ -264,24 +246,17 @@ def _load(table: Table, key: bytes) -> Subscription | None:
 
 
 def _delete_if_ended(runtime: CoreWorker, subscription: Subscription) -> bool:
-    route = subscription.route
     if runtime.actors.sends_data_only:
         return False  # A gateway's key may not write.
-    if route.durable is not None:
-        now = time.monotonic()
-        if route.state != UNBOUND or now - subscription.checked_at < _DURABLE_CHECK_S:
-            return False
-        subscription.checked_at, durable = now, runtime.actors.durable
-        # A new actor of that name may be running before it has written any state.
-        if durable.has_state(route.durable) or durable.resolve(route):
-            return False
-    elif route.end_reason is None or (route.end_reason == NODE_LOST and runtime.is_remote_driver):
-        return False  # To a remote driver, the served objects of another one look lost too.
-    elif subscription.may_revive and route.name is not None:
-        if (now := time.monotonic()) - subscription.checked_at < _DURABLE_CHECK_S:
-            return False
+    route, resolver, now = subscription.route, runtime.actors.resolver, time.monotonic()
+    if route.state == UNBOUND and now - subscription.checked_at >= _LOOKUP_INTERVAL_S:
         subscription.checked_at = now
-        if runtime.rpc.request(messages.MayRevive(*route.name, route.actor)):
+        if resolver.may_return(route):
             return False
+        resolver.resolve(route)  # A new actor may be running before it has written any state.
+        if not route.has_ended:
+            return False
+    elif not subscription.has_ended or subscription.may_be_unreachable(runtime):
+        return False
     Table(runtime, _TABLE).delete(subscription.key)
     return True

@@ -13,14 +13,17 @@ from zray.actor import ActorHandle, ActorMethod
 from zray.client import global_state
 from zray.client.method_signature import check_arguments
 from zray.groups.fan_out import observe, session
+from zray.journal.journal_reader import SubscriptionChange
 from zray.options.timeout import seconds
 from zray.protocol.limits import TOPIC_BACKLOG_MAX
+from zray.protocol.packing import packb
 from zray.protocol.sizes import check_option_size
 from zray.protocol.specs import is_anonymous
 from zray.serialization import earlier_run
 
 from .key_subscriptions import subscribe_key, unsubscribe_key
 from .publisher import Publisher, dropped, encoded_key
+from .stored_subscriptions import storing
 from .subscriptions import Row, digest
 
 T = TypeVar("T")
@@ -111,7 +114,11 @@ class Topic:
         def add() -> None:
             publisher.sweeper.sample()
             if method._key is None:
-                publisher.subscriptions((self.name, self.namespace)).add(method, row)
+                change = SubscriptionChange(
+                    self.name, self.namespace, method._name, encoded, packb(row)
+                )
+                with storing(method, change):
+                    publisher.subscriptions((self.name, self.namespace)).add(method, row)
             else:
                 subscribe_key(self.name, self.namespace, method, row)
             publisher.poller.poll()
@@ -149,10 +156,15 @@ class Topic:
         for each_topic, name, each_prefix in [*renewals]:
             if (each_topic, name) == (self, method._name) and encoded in (None, each_prefix):
                 del renewals[self, name, each_prefix]
-        remove = subscriptions.remove
-        if method._key is not None:
-            remove = partial(unsubscribe_key, self.name, self.namespace)
-        return self._observe_change("unsubscribe", method, encoded, lambda: remove(method, encoded))
+
+        def remove() -> bool:
+            if method._key is not None:
+                return unsubscribe_key(self.name, self.namespace, method, encoded)
+            change = SubscriptionChange(self.name, self.namespace, method._name, encoded, None)
+            with storing(method, change):
+                return subscriptions.remove(method, encoded)
+
+        return self._observe_change("unsubscribe", method, encoded, remove)
 
     def _observe_change(
         self, label: str, method: ActorMethod, prefix: bytes | None, change: Callable[[], T]
@@ -260,7 +272,8 @@ def _checked_method(method: Any) -> ActorMethod:
             f" {method!r}. Inside an actor, the handle is zray.get_runtime_context().current_actor",
             option="method",
         )
-    current = method if method._key is None else method._renewed()
+    is_moved = method._route.current() is not method._route
+    current = method._renewed() if method._key is not None or is_moved else method
     current._runtime.connection.check_usable()
     return current
 

@@ -57,7 +57,7 @@ def test_an_ended_shared_actor_releases_its_objects(node, tmp_path, recovery, is
         zray.wait([holder.leave.remote()])
     del holder
     wait_until(lambda: not large_objects())
-    wait_until(lambda: not global_state.runtime().session.actors.durable)
+    wait_until(lambda: not global_state.runtime().session.actors.by_address)
 
 
 def test_concurrent_actors_forget_dead_callers(node):

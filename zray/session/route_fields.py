@@ -1,0 +1,44 @@
+"""The properties of an actor that handles, timers and pending calls carry beside its id."""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from zray.protocol import addresses, version
+from zray.protocol.specs import HandleSpec
+
+NO_ADDRESS = ()
+
+
+class RouteFields(NamedTuple):
+    """What a process needs for a route of its own. Pickles and journals store row()."""
+
+    data_only: bool = False
+    is_journaled: bool = False
+    has_order: bool = True
+    durable: Sequence[Any] | None = None
+    """A DurableSpec, which implies the address."""
+    served_name: Sequence[str] | None = None
+    """The namespace and the name, if calls go to the name's next holder."""
+    name: Sequence[str] | None = None
+    """The namespace and the name of any other named actor."""
+    address: Sequence[str] | None = None
+    """The Address of a named actor with a journal, NO_ADDRESS, or None if it is unknown."""
+
+    @classmethod
+    def of(cls, spec: HandleSpec, name: tuple[str, str] | None) -> "RouteFields":
+        is_served = spec.isolation == "service"
+        return cls(
+            *(spec.data_only, spec.is_journaled, spec.has_order, spec.durable),
+            served_name=name if is_served else None,
+            name=None if is_served else name,
+            address=NO_ADDRESS if spec.ends_with_id else spec.address,
+        )
+
+    def row(self, actor: bytes) -> tuple[Any, ...]:
+        """Return the fields for a handle with this id, without the unset ones at the end."""
+        # Another id than the token proves a raise, of which this process may not have heard yet.
+        is_revived = self.address and actor.hex() not in self.address
+        if self.address is not None and (is_revived or version.in_use() >= addresses.SINCE):
+            return self[:]
+        count = 4 if self.durable else 5 if self.served_name else 6 if self.name else 3
+        return self[:count]
