@@ -42,7 +42,7 @@ class StoredRefs:
 
     def needs(self, ref: Ref) -> bool:
         """Return False for the handle of an actor that is found without a reference."""
-        return ref.id != self._actor and not self._runtime.actors.is_durable(ref)
+        return ref.id != self._actor and not self._runtime.actors.has_address(ref)
 
     def _listed(self, row: bytes) -> dict[ObjectId, bytes | None]:
         data = self._store.read(REFERENCES + row)

@@ -28,6 +28,7 @@ from zray.protocol import knobs, messages
 from zray.protocol.method_names import IF_EXISTS, SUBSCRIPTION, key_of, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import DurableSpec, is_anonymous
+from zray.session.route_fields import RouteFields
 from zray.session.routes import ActorRoute
 from zray.topics.key_subscriptions import OwnShard
 from zray.topics.subscriptions import METHOD_STEM_BYTES, Row, await_leases, digest, stem_of
@@ -234,16 +235,22 @@ class KeySubscriptions(OwnShard):
     # -- The index -------------------------------------------------------------------------------
 
     def _entry_key(self, row: SubscriptionRow) -> bytes:
-        """Return a key without a durable actor's id, so that a resume can keep its entries."""
+        """Return a key without an actor's id, so that its entries outlast that id."""
         topic, spec = row.topic, self._info.spec
         if isinstance(topic, str):
             topic = digest(self._runtime.job.namespace, topic)
         stem = stem_of(topic, self._info.identity + row.key, row.method, row.prefix)
-        return stem + digest(row, spec.max_pending_calls, spec.durable) + self._suffix
+        return (
+            stem + digest(row, spec.max_pending_calls, spec.durable or spec.address) + self._suffix
+        )
 
     def _register(self, row: SubscriptionRow) -> None:
         spec = self._info.spec
-        route_fields = self._info.actor_id, spec.max_pending_calls, False, True, True, spec.durable
+        actor, name = self._info.actor_id, spec.address and (spec.namespace, spec.address.name)
+        fields = RouteFields(
+            is_journaled=True, durable=spec.durable, name=name, address=spec.address
+        )
+        route_fields = actor, spec.max_pending_calls, *fields.row(actor)
         method = route_fields, row.spec, row.call_name
         entry = Row(row.prefix, row.backlog, method, is_journaled=True, conflates=row.conflates)
         self._index.put(self._entry_key(row), packb(entry))

@@ -27,6 +27,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import CRASHED, EXITED, JOB_ENDED, KILLED, NODE_STOPS, EndReason
 from zray.protocol.ids import number_of, object_id, owner_of
+from zray.protocol.method_names import STORE_SUBSCRIPTIONS
 from zray.protocol.rows import ActorStart, ShardCounts
 from zray.protocol.specs import NEW, CodeChange
 from zray.serialization.exceptions import encode_exception
@@ -118,6 +119,7 @@ class ActorExecutor:
         self._task_watchers = WeakValueDictionary[int, BackgroundErrors]()
         self._upgrades = Upgrades(context)
         self._system_methods: dict[str, Callable[..., Any]] = {
+            STORE_SUBSCRIPTIONS: lambda instance: _require_journal(instance).store_subscriptions(),
             "__zray_checkpoint__": lambda instance: _require_journal(instance).request_checkpoint(),
             "__zray_upgrade__": self._upgrades.begin,
             "__zray_upgrade_failure__": self._upgrades.failure,

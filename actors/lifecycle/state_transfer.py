@@ -100,7 +100,7 @@ class StateTransfer:
         self.refs += refs_in(keepalive)
         due = self._clock.from_monotonic(timer.due_at)
         trigger = None if timer.trigger is None or due != inf else timer.trigger.id
-        call = (route.actor, route.flags(), method, arguments, unresolved)
+        call = (route.actor, route.row(), method, arguments, unresolved)
         return _TimerRow(timer.ref.id, *call, due, timer.period_s, trigger, self._clock.mark())
 
     def pack(self, own_calls: list[int]) -> bytes:

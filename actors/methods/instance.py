@@ -60,6 +60,7 @@ TIMER_METHODS = frozenset(("__zray_timer__", "__zray_end_timer__"))
 SYSTEM_METHODS = TIMER_METHODS | {
     "__ray_ready__",
     "__zray_checkpoint__",
+    "__zray_store_subscriptions__",
     "__zray_upgrade__",
     "__zray_upgrade_failure__",
 }

@@ -28,6 +28,7 @@ Files (P = pure state machine, S = does I/O):
     reference_pins.py      S  takes over arguments, and pins the objects of the journal
     object_archive.py      S  copies code and objects into the journal
     pending_refs.py        S  resubmits the tasks and calls that were pending at a checkpoint
+    subscriptions.py          the subscriptions of a single actor, as records of its journal
     timer_table.py         S  the timers of the actor, as a part of its state
     sent_calls.py          P  the outgoing calls that must take effect exactly once
     outgoing_calls.py      S  journals those calls and their answers

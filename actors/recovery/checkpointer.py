@@ -22,6 +22,7 @@ from zray.journal import journal_reader
 from zray.journal.checkpoints import Checkpoint, Origin, Submission, TimerRecord
 from zray.protocol import knobs
 from zray.protocol.ids import ObjectId
+from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.packing import packb
 from zray.refs import restore
 from zray.serialization import stored_code
@@ -41,6 +42,7 @@ from .state_store import store_of
 
 if TYPE_CHECKING:
     from .components import Components
+    from .subscriptions import StoredSubscriptions
 
 REPLAY_S_MAX = knobs.tunes(0.2)
 """A checkpoint is due when the logged calls exceed this run time."""
@@ -75,6 +77,15 @@ class Checkpointer:
         self._durability = parts.durability
         self._output_commit = parts.output_commit
         self.fencing = FencingToken(instance, parts.log.journal, parts.durability)
+        self.subscriptions: StoredSubscriptions | None = None
+        """None in a shard, whose rows have them, and in an actor that ends with its id."""
+        spec = instance.spec
+        if (spec.durable or spec.address) and SHARD_CODE not in spec.methods:
+            from . import subscriptions  # It imports the topics.
+
+            self.subscriptions = subscriptions.StoredSubscriptions(
+                runtime, instance, parts.log.journal, self._sync_copies
+            )
         self.pending = PendingSubmissions(runtime)
         self._log_bytes_max = LOG_BYTES_MAX
         self._next_optional_at = 0.0
@@ -248,6 +259,8 @@ class Checkpointer:
         if moves_start:
             archive.forget()
             self.fencing.write(again=True)
+            if self.subscriptions is not None:
+                self.subscriptions.write_snapshot()
         if moves_start and (table.parents or table.marks):
             table.write_snapshot()
         else:

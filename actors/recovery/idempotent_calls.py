@@ -129,7 +129,7 @@ class IdempotentCalls:
                 values = _values_of(args, kwargs)
                 position = journaled.before_outgoing_call(route, method, values, placed.position)
                 placed = IdempotencyKey(parent, position, placed.finished)
-                retries = persistent(retries) if route.durable else retries
+                retries = persistent(retries) if route.address else retries
             number = call(
                 route,
                 with_idempotency_key(method, placed),
@@ -230,11 +230,7 @@ class IdempotentCalls:
             with self._lock:
                 self.idempotency_keys.roll_back(route.identity, idempotency_key)
             return
-        with runtime.lock:
-            tracker = runtime.session.references.unhandled_errors
-            tracker.dismiss(number)
-            tracker.passed_on(number)
-        runtime.garbage.append(number)
+        runtime.actors.ignore_result(number)
 
 
 def _values_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:

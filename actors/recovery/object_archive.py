@@ -79,7 +79,7 @@ class ObjectArchive:
         wanted = {
             ref.key: ref
             for ref in refs
-            if not (ref.id in skipped or ref.id in actors or runtime.actors.is_durable(ref))
+            if not (ref.id in skipped or ref.id in actors or runtime.actors.has_address(ref))
         }
         unknown = {
             ref_key: ref

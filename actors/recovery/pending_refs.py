@@ -137,9 +137,8 @@ class PendingSubmissions:
         return _Work(task_class.returns, task_class.spec, None, arguments, ref_args, keepalive)
 
     def _describe_watch(self, number: int) -> _Work | None:
-        actor = self._session.watches.pending[number]
-        route = self._session.actors.routes.get(actor)
-        call = PendingCall(actor, () if route is None else route.flags(), "", 0)
+        actor, route = self._session.watches.pending[number]
+        call = PendingCall(actor, route.row(), "", 0)
         return _Work(1, None, call, b"", {}, None)
 
     def _describe_call(self, number: int) -> _Work | None:
@@ -150,10 +149,10 @@ class PendingSubmissions:
         if call.returns < 0 or not (call.retries_left or route.is_journaled or is_committed):
             return None
         pending = PendingCall(
-            route.actor, route.flags(), call.method, call.retries_left, call.deadline
+            route.actor, route.row(), call.method, call.retries_left, call.deadline
         )
-        is_durable = self._runtime.actors.is_durable
-        keepalive = [ref for ref in refs_in(call.keepalive) if not is_durable(ref)]
+        has_address = self._runtime.actors.has_address
+        keepalive = [ref for ref in refs_in(call.keepalive) if not has_address(ref)]
         if call.arguments is not None:
             return _Work(call.returns, None, pending, call.arguments, {}, keepalive)
         for waiting in self._session.resolver.calls():

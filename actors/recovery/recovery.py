@@ -143,6 +143,10 @@ class Recovery:
                 raise errors.SerializationError(checkpointer.failure)
             self.mark_unreplayable()
 
+    def store_subscriptions(self) -> None:
+        if (subscriptions := self.parts.checkpointer.subscriptions) is not None:
+            subscriptions.store()
+
     def end_for_reload(self) -> None:
         """Checkpoint and end the incarnation, once its interrupted calls have finished."""
         instance = self._instance

@@ -23,11 +23,10 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.client.actor_client import STREAMING
-from zray.journal.checkpoints import Origin
+from zray.compat import legacy_addresses
 from zray.journal.journal import LOST_STATE_ADVICE, DamagedJournalError
 from zray.journal.journal_reader import CREATION, JournalContents, JournaledCall
 from zray.protocol.ids import number_of, owner_of
-from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import REPLAY
@@ -120,12 +119,17 @@ class Restorer:
         contents, instance, log = self._contents, self._instance, self._log
         origin = contents.origin
         stored_code.provide(contents.code)
-        self._context.runtime.session.actors.has_journaled_actor = True
         self._parts.deduplicator.identity = instance.actor if origin is None else origin.identity
         is_resumed = origin is not None and origin.actor != instance.actor
         has_new_class = is_resumed and not instance.lifecycle.is_revived
-        if origin is not None and origin.identity != instance.actor and not instance.spec.durable:
-            self._redirect_own_handles(origin)
+        if (
+            origin is not None
+            and origin.identity != instance.info.identity
+            and not instance.spec.durable
+        ):
+            legacy_addresses.adopt_earlier_ids(self._context.runtime, instance.info, origin)
+        if (subscriptions := self._parts.checkpointer.subscriptions) is not None:
+            subscriptions.start(contents)
         if origin is None or (has_new_class and contents.checkpoint is None):
             self._create(construct)
         else:
@@ -138,22 +142,6 @@ class Restorer:
             raise errors.SerializationError(self._parts.checkpointer.failure)
         self._parts.determinants.load(record=log.is_replayed)
         self._commits.on_started()
-
-    def _redirect_own_handles(self, origin: Origin) -> None:
-        """Make the timers, subscriptions and own handles of earlier lives reach this one."""
-        actor, spec = self._instance.actor, self._instance.spec
-        revived = self._context.runtime.actors.revived
-        revived[origin.identity] = revived[origin.actor] = actor
-        if spec.name and spec.isolation == "process":  # No other actor's handle loads here.
-            revived[spec.namespace, spec.name] = actor
-        if origin.actor != actor and SHARD_CODE not in spec.methods:  # A shard has its own rows.
-            from zray.topics.subscriptions import move_rows
-
-            try:
-                move_rows(self._context.runtime, origin.actor, actor, spec.methods)
-            except errors.GcsError as error:  # That must not cost the actor its state.
-                text = f"{self._instance.description} may have lost its subscriptions: {error}"
-                print(f"{text}. Subscribe it again", file=sys.stderr)
 
     # -- A new actor -----------------------------------------------------------------------------
 
@@ -245,7 +233,7 @@ class Restorer:
         The new one would find them by their names, and they would keep that code.
         """
         runtime, numbers = self._context.runtime, self._instance.start_numbers
-        for route in [*runtime.session.actors.durable.values()]:
+        for route in [each for each in runtime.session.actors.by_address.values() if each.durable]:
             actor = route.actor
             if owner_of(actor) == runtime.connection.process and number_of(actor) in numbers:
                 runtime.actors.kill(actor, route.class_name, no_restart=True)

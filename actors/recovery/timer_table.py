@@ -140,10 +140,7 @@ class TimerTable:
         return isinstance(timer, _JournaledTimer) and timer.table is self
 
     def own_route(self) -> ActorRoute:
-        info = self._instance.info
-        return self._runtime.actors.route_to(
-            info.actor_id, -1, is_journaled=True, durable=info.spec.durable, is_current=True
-        )
+        return self._runtime.actors.own_route(self._instance.info)
 
     # -- Inside the actor's calls ----------------------------------------------------------------
 

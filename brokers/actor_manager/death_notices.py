@@ -43,6 +43,7 @@ def send_states(sender: ProcessSender, process: ProcessId, rows: list[ActorStatu
         for row in rows
         if (row.incarnation and row.state in _RESTART_STATES and row.started is None)
         or row.incarnation == _AFTER_SERVED
+        or row.reason == NODE_LOST  # A later call may be for its revival.
     ]
     if ended:
         sender.notify(process, messages.IncarnationsEnded(ended))

@@ -44,6 +44,7 @@ class ExecutionInfo:
         "printed_name",
         "resources",
         "spec",
+        "store_subscriptions",
         "tasks",
     )
 

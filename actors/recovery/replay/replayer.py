@@ -30,8 +30,13 @@ if TYPE_CHECKING:
     from ...methods.instance import Instance
     from ..components import Components
 
-_UNREPLAYED = ("__zray_checkpoint__", "__zray_upgrade__", "__zray_upgrade_failure__")
-"""The system calls whose outcome depends on more than the state. A checkpoint has their effects."""
+_UNREPLAYED = (
+    "__zray_checkpoint__",
+    "__zray_upgrade__",
+    "__zray_upgrade_failure__",
+    "__zray_store_subscriptions__",
+)
+"""The system calls whose outcome depends on more than the state. The journal has their effects."""
 
 ErrorFactory = Callable[[str, str], errors.ReplayError]
 """Creates a ReplayError from a message and a reason."""

@@ -82,6 +82,7 @@ def test_a_stored_group_without_a_successor_raises_after_some_lookups(monkeypatc
     monkeypatch.setattr(views, "call", Mock(side_effect=errors.ActorDiedError("it has ended")))
     membership = views.Membership.__new__(views.Membership)
     membership.coordinator, membership.runtime, membership._is_stored = Mock(), Mock(), True
+    membership._is_durable = False
     membership.coordinator._route.name = ("namespace", "group")
     with pytest.raises(errors.ActorDiedError):
         membership.request("view")
