@@ -43,7 +43,7 @@ def send_states(sender: ProcessSender, process: ProcessId, rows: list[ActorStatu
         for row in rows
         if (row.incarnation and row.state in _RESTART_STATES and row.started is None)
         or row.incarnation == _AFTER_SERVED
-        or row.reason == NODE_LOST  # A later call may be for its revival.
+        or (row.reason == NODE_LOST or row.may_return)  # A later call may be for its revival.
     ]
     if ended:
         sender.notify(process, messages.IncarnationsEnded(ended))
@@ -56,7 +56,10 @@ def death_row(actor: ActorId, death: Death | None) -> ActorStatus:
     incarnation = _AFTER_SERVED if death is not None and death.is_served else _AFTER_ALL
     cause = death_outcome(actor, death)
     crash = None if death is None else crashed_calls(death.crash)
-    return ActorStatus(actor, DEAD, None, None, incarnation, cause, crash=crash, reason=reason)
+    row = ActorStatus(actor, DEAD, None, None, incarnation, cause, crash=crash, reason=reason)
+    if death is not None and death.is_lost:
+        row.may_return = True
+    return row
 
 
 def crashed_calls(crash: messages.ActorCrashed | None) -> CrashedCalls | None:

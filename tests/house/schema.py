@@ -210,6 +210,9 @@ def changes(old, new):
 def _change_of_fields(before, entry):
     count = len(before["fields"])
     kept, added = entry["fields"][:count], entry["fields"][count:]
+    if entry.get("form") == "map":  # Its keys have no order.
+        kept = [each for each in before["fields"] if each in entry["fields"]]
+        added = [each for each in entry["fields"] if each not in kept]
     if before != entry | {"fields": kept}:
         return "has changed otherwise than by new last fields", BREAKS
     if not all(each.endswith("?") for each in added):

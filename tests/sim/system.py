@@ -264,6 +264,20 @@ class _EventLoop(asyncio.SelectorEventLoop):
             raise greenlet.GreenletExit
         return super().run_until_complete(future)
 
+    def run_in_executor(self, _executor: Any, function: Any, *args: Any) -> Any:
+        """Use a simulated thread, as a group's coordinator needs."""
+        future = self.create_future()
+
+        def run() -> None:
+            try:
+                settle, value = future.set_result, function(*args)
+            except Exception as error:
+                settle, value = future.set_exception, error
+            self.call_soon_threadsafe(lambda: future.done() or settle(value))
+
+        kernel.Thread(target=run, name="executor").start()
+        return future
+
     def _abandon(self) -> None:
         self.set_exception_handler(_nothing)  # Its unfinished tasks end with the process.
 

@@ -154,7 +154,7 @@ def test_what_survives(cluster, way, kind, tmp_path):
 @pytest.mark.parametrize("extra", [{}, {"durable": True}], ids=str)
 @pytest.mark.parametrize("is_away", [False, True])
 @scenario
-def test_the_end_of_an_address_ends_calls_timers_and_subscriptions(cluster, extra, is_away):
+def test_the_end_of_an_address_ends_calls_timers_and_subscriptions(cluster, extra, is_away, caplog):
     head, runner = cluster.start(), cluster.start(1, SLOT)
     with cluster.driver(head):
         old, sender = create("state", DETACHED | extra), Sender.options(**near(head)).remote()
@@ -165,7 +165,7 @@ def test_the_end_of_an_address_ends_calls_timers_and_subscriptions(cluster, extr
             cluster.kill(runner)
             zray.get(watch)
             sender.send.remote(1)
-            cluster.run_until(lambda: any("calls wait for" in x for x in cluster.world.lines()))
+            cluster.run_until(lambda: "calls wait for" in caplog.text)
         zray.kill(old, delete_state=bool(extra))
         assert zray.get(watch).is_final != is_away
         assert zray.get(zray.watch(old)).is_final
@@ -175,6 +175,21 @@ def test_the_end_of_an_address_ends_calls_timers_and_subscriptions(cluster, extr
             with pytest.raises(errors.ActorError):
                 zray.get(ref, timeout=10)
         cluster.run_until(lambda: zray.topic("news").subscriber_count() == 0)
+
+
+@scenario
+def test_an_actor_without_restarts_is_away_after_the_loss_of_its_node(cluster):
+    head, runner = cluster.start(), cluster.start(1, SLOT)
+    with cluster.driver(head):
+        log = Log.options(max_restarts=1, **REVIVABLE).remote()
+        cluster.kill(cluster.worker(zray.get(log.pid.remote())))
+        zray.get(log.add.remote())
+        cluster.kill(runner)
+        assert not zray.get(zray.watch(log)).is_final
+        cluster.restart(runner)
+        assert zray.get(log.add.remote()) == 1
+        zray.kill(log)
+        assert zray.get(zray.watch(log)).is_final
 
 
 @scenario

@@ -231,7 +231,8 @@ class Resolver:
             from zray.compat import legacy_addresses
 
             return legacy_addresses.resolve(rpc, address, holder)
-        return convert(rpc.request(messages.Resolve(address, holder)), Resolution)
+        reply: Resolution = convert(rpc.request(messages.Resolve(address, holder)), Resolution)
+        return reply
 
     # -- The thread ------------------------------------------------------------------------------
 

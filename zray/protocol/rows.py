@@ -217,7 +217,8 @@ class ActorStatus(Row):
     cause is the error for lost calls. started is the client's last call that had started in the
     previous incarnation (by client, if the receiver is a node), null if that is unknown, and -1 if
     no call was lost. A DEAD actor has the reason that zray.watch() reports. owner is the driver or
-    the actor with which it ends, in hex.
+    the actor with which it ends, in hex. may_return is true if a DEAD actor was lost with a node,
+    whatever its reason, and false if its state is being deleted.
     """
 
     actor: ActorId
@@ -230,6 +231,7 @@ class ActorStatus(Row):
     crash: CrashedCalls | None = None
     reason: EndReason | None = None
     owner: str = ""
+    may_return: bool | None = None
 
 
 class ShardCounts(NamedTuple):

@@ -554,7 +554,7 @@ class ActorSubmitter:
         route.cause = cause  # First, because repair_after_interrupt() needs it.
         self.references.actor_died(route.actor, cause, reported=bool(route.pending))
         if route.address is not None and route.end_reason in route.returns_after:
-            self._unbind(route, spares_unsent=route.end_reason == NODE_LOST)
+            self._unbind(route, spares_unsent=route.end_reason == NODE_LOST or not route.durable)
         else:
             self._end(route)
 
@@ -632,6 +632,7 @@ class ActorSubmitter:
         route.outgoing = [replace(row, actor=actor) for row in route.outgoing]
         route.end_reason, route.has_ended = None, False
         route.bindings += 1
+        route.returns_after = ANY_END if route.durable else LOSS
         route.actor, route.state, self.routes[actor] = actor, PENDING, route
         self._update_unlocated(route)
         self.outbox.call(messages.WatchActor(actor))

@@ -245,9 +245,9 @@ class ActorRoute:
             address = NO_ADDRESS
         elif self.address is not None and self.address.kind == REVIVABLE:
             address = (*self.address,)
-        names = (self.name, None) if follows else (None, self.name)
+        served_name, name = (self.name, None) if follows else (None, self.name)
         flags = self.data_only, self.is_journaled, self.has_order
-        return RouteFields(*flags, self.durable, *names, address).row(self.actor)
+        return RouteFields(*flags, self.durable, served_name, name, address).row(self.actor)
 
     @property
     def follows_name(self) -> bool:
@@ -302,6 +302,12 @@ class ActorRoute:
     def ends_timers(self) -> bool:
         """Whether timers end with this id while calls follow its name, as for a served object."""
         return self.was_alive and self.follows_name and self.address is None
+
+    def set_fate(self, *, may_return: bool) -> None:
+        """Record what the owner node knows about the end of this id, beyond its reason."""
+        self.has_ended = not may_return
+        if may_return and self.address is not None:
+            self.returns_after = ANY_END
 
     def is_final(self, reason: EndReason) -> bool:
         """Return whether the actor cannot come back after its id has ended for this reason."""

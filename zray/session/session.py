@@ -449,6 +449,8 @@ class Session:
             if status.state == DEAD:
                 if route is not None and status.reason == KILLED and route.owner == self.job():
                     route.excused_below = self.tasks.next_number
+                if route is not None and status.may_return is not None:
+                    route.set_fate(may_return=status.may_return)
                 self.watches.actor_ended(actor, status.reason or NODE_LOST, cause)
                 self.actors.actor_ended(actor, status.reason or NODE_LOST, cause)
             else:

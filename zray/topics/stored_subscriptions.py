@@ -77,7 +77,8 @@ def storing(method: ActorMethod, change: SubscriptionChange) -> Generator[None]:
     if store is not None and store():
         return
     with from_timer():  # It overtakes the calls that wait for their arguments.
-        call = route, STORE_SUBSCRIPTIONS, 0, (), {}, -1, method._ref
-        number = unmetered(runtime.actors.call, *call)
+        number = unmetered(
+            runtime.actors.call, route, STORE_SUBSCRIPTIONS, 0, (), {}, -1, method._ref
+        )
     runtime.actors.ignore_result(number)  # An actor that is away reads its queue when it starts.
     runtime.sender.flush()
