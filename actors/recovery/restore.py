@@ -128,8 +128,6 @@ class Restorer:
             and not instance.spec.durable
         ):
             legacy_addresses.adopt_earlier_ids(self._context.runtime, instance.info, origin)
-        if (subscriptions := self._parts.checkpointer.subscriptions) is not None:
-            subscriptions.start(contents)
         if origin is None or (has_new_class and contents.checkpoint is None):
             self._create(construct)
         else:
@@ -207,6 +205,8 @@ class Restorer:
         version, changes = selection.select(self._start), instance.code_changes
         imported.add_packages_of(version.cls)
         imported.store()
+        if checkpointer.subscriptions is not None:  # The class has brought the job's namespace.
+            checkpointer.subscriptions.load(contents.subscriptions, has_new_id=selection.is_resumed)
         self._replayer.count_crash(instance)
         if selection.is_changed:
             self._parts.attempts.earlier.forgive()

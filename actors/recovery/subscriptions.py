@@ -17,7 +17,7 @@ from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.groups.fan_out import Table
 from zray.journal.journal import Journal
-from zray.journal.journal_reader import SUBSCRIPTIONS, JournalContents, SubscriptionChange
+from zray.journal.journal_reader import SUBSCRIPTIONS, SubscriptionChange
 from zray.protocol import messages
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import is_anonymous
@@ -44,13 +44,13 @@ class StoredSubscriptions:
         self._stored: dict[bytes, SubscriptionChange] = {}
         """Each subscription by the stem of its rows."""
         self._thread = get_ident()
+        instance.info.store_subscriptions = self._store_own
 
-    def start(self, contents: JournalContents) -> None:
+    def load(self, changes: list[SubscriptionChange], *, has_new_id: bool) -> None:
         """Load the subscriptions. Under a new id, register them before the actor takes calls."""
-        for change in contents.subscriptions:
+        for change in changes:
             self._apply(change)
-        self._instance.info.store_subscriptions = self._store_own
-        while contents.origin is not None and contents.origin.actor != self._instance.actor:
+        while has_new_id:
             try:
                 self._resume()
                 return

@@ -81,7 +81,7 @@ def check_program(place, kind, env=None):
             "async": ["committed", "open"],
         },
     }
-    if kind == "directory":  # Only keys store their subscriptions. The GCS had those of the others.
+    if kind == "directory":  # Release 0.4 has stored only the subscriptions of keys there.
         for name in ("state", "replay"):
             expected["ledgers heard"][name], expected["payers heard"][name] = NEWS[:3], []
     found = json.loads(place.drive(PROGRAM, "read", kind, env=env))

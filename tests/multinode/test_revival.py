@@ -45,6 +45,9 @@ def counter_class(step: int = 1) -> Any:
             self.total += step
             return self.total
 
+        def token(self) -> int:
+            return zray.fencing_token()
+
         def pid(self) -> int:
             return os.getpid()
 
@@ -426,10 +429,15 @@ def test_a_restored_cluster_has_the_actors_of_the_backup(
     done = place.run("gcs", "backup", file, "--dir", head["directory"], "--json")
     assert json.loads(done.stdout)["omitted"] == [], done.stderr
     assert add(head) == 4
+    with connected(head):
+        zray.kill(visits := zray.get_actor("visits"), no_restart=False)
+        last_token = zray.get(visits.token.remote())
     kill(place, head, one)
     head = start(place, "new", "--head", "--restore", file)
     join(place, "two", head, *SLOT)
     assert add(head) == 4
+    with connected(head):
+        assert zray.get(zray.get_actor("visits").token.remote()) > last_token
     later = journals(one)
     one = join(place, "one", head)
     wait_until(lambda: "may be stale" in problems(place, one))

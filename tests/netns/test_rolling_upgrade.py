@@ -5,14 +5,13 @@ import json
 import pytest
 
 import zray
-from tests import next_release
+from tests import last_release, next_release
 from tests.netns.hosts import NODE_DIRECTORY, PORT, Hosts
 from tests.netns.test_order_service import DELIVERED, PRICES, SOURCE, audit
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.no_retry
 
-OLD, NEW = zray.__version__, next_release.NAME
 DIR = ("--dir", NODE_DIRECTORY)
 CUSTOMERS = f"""
     import json, select, time, urllib.request
@@ -79,13 +78,14 @@ READ_MARK = f"""
 class Installations:
     """Both releases, of which each host has one on its PATH."""
 
-    def __init__(self, hosts, folder):
+    def __init__(self, hosts, folder, other):
         self._hosts, self._folder, self._paths = hosts, folder, {}
-        self._programs = next_release.install(folder)
+        self._other, self._programs = other.NAME, other.install(folder)
 
     def add(self, name):
         host = self._hosts.add(name, shared=[self._folder])
-        self._paths = {OLD: host.env["PATH"], NEW: f"{self._programs}:{host.env['PATH']}"}
+        path = host.env["PATH"]
+        self._paths = {zray.__version__: path, self._other: f"{self._programs}:{path}"}
         return host
 
     def on(self, host, release):
@@ -106,9 +106,11 @@ def is_healthy(host):
 
 
 @pytest.mark.timeout(600)
-def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tmp_path):
-    installed = Installations(hosts, tmp_path / "next")
-    *voters, shop = map(installed.add, ("a", "b", "c", "shop"))
+@pytest.mark.parametrize("other", [last_release, next_release], ids=["last", "next"])
+def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tmp_path, other):
+    installed, is_next = Installations(hosts, tmp_path / "other", other), other is next_release
+    old, new = (zray.__version__, other.NAME) if is_next else (other.NAME, zray.__version__)
+    *voters, shop = (installed.on(installed.add(each), old) for each in ("a", "b", "c", "shop"))
     a, b, c = voters
     a.start_head()
     for host in b, c:
@@ -122,7 +124,7 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
         front_end.expect("Uvicorn running", 60)
         return front_end
 
-    old_front_end = serve(OLD, "8001")
+    old_front_end = serve(old, "8001")
     customers = shop.python(CUSTOMERS)
 
     def await_purchases():
@@ -152,53 +154,53 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
         )
         return (
             any(next_release.GREETED in host.node_log() for host in voters),
-            "yes" in installed.on(shop, NEW).python(READ_MARK).wait(),
+            "yes" in installed.on(shop, new).python(READ_MARK).wait(),
             any(next_release.NOTE in file.read_bytes() for file in journals),
         )
 
     await_purchases()
-    replace(a, NEW)
-    replace(b, NEW, by_signal=True)
-    current = next_release.PROTOCOL - 1
-    for host, command in (a, OLD), (c, NEW), (a, NEW), (c, OLD):
-        expected = {"a": NEW, "b": NEW, "c": OLD}, current
+    replace(a, new)
+    replace(b, new, by_signal=True)
+    current = other.PROTOCOL - is_next
+    for host, command in (a, old), (c, new), (a, new), (c, old):
+        expected = {"a": new, "b": new, "c": old}, current
         assert releases_in_status(installed.on(host, command)) == expected
     refusal = a.run("zray-node", "cluster-version", "--raise", *DIR, check=False)
-    assert f"on c runs zray {OLD}" in refusal
+    assert f"on c runs zray {old}" in refusal
 
     # Each local driver has the other release than its node.
-    drivers = [installed.on(*pair).python(EXCHANGE, "a", "c") for pair in ((b, OLD), (c, NEW))]
+    drivers = [installed.on(*pair).python(EXCHANGE, "a", "c") for pair in ((b, old), (c, new))]
     for driver in drivers:
         driver.expect("stored", 60)
-    for driver, other in zip(drivers, (NEW, OLD), strict=True):
+    for driver, other in zip(drivers, (new, old), strict=True):
         driver.send(other)
-        driver.expect(f"{NEW}:10 {OLD}:10", 60)
+        driver.expect(f"{new}:10 {old}:10", 60)
     for driver in drivers:
         driver.send()
         driver.wait()
 
-    replace(a, OLD)  # It reads the tables and the journals that the new release has written.
-    replace(c, NEW)
-    replace(a, NEW, by_signal=True)
+    replace(a, old)  # It reads the tables and the journals that the new release has written.
+    replace(c, new)
+    replace(a, new, by_signal=True)
     assert marks() == (False, False, False)
-    refusal = installed.on(b, NEW).run("zray-node", "cluster-version", "--raise", *DIR, check=False)
-    assert f"on shop) runs zray {OLD}" in refusal
+    refusal = installed.on(b, new).run("zray-node", "cluster-version", "--raise", *DIR, check=False)
+    assert f"on shop) runs zray {old}" in refusal
 
-    serve(NEW, "8000")
+    serve(new, "8000")
     customers.send("8000")
     customers.expect("moved to 8000")
     old_front_end.terminate()
-    wait_until(lambda: OLD not in b.run("zray-node", "cluster-version", *DIR), 30)
+    wait_until(lambda: old not in b.run("zray-node", "cluster-version", *DIR), 30)
     assert "has risen" in b.run("zray-node", "cluster-version", "--raise", *DIR)
-    assert releases_in_status(c) == (dict.fromkeys("abc", NEW), next_release.PROTOCOL)
-    wait_until(lambda: marks() == (True, True, True), 60)
+    assert releases_in_status(c) == (dict.fromkeys("abc", new), current + 1)
+    wait_until(lambda: marks() == (is_next,) * 3, 60)
 
-    too_late = f"zray {OLD} (protocol {current}) cannot use the cluster version"
-    assert too_late in installed.on(shop, OLD).python(READ_MARK).wait(check=False)
-    installed.on(c, OLD).run("zray-node", "drain", "self", *DIR, timeout_s=120)
+    too_late = f" {current}) cannot use the cluster version"
+    assert too_late in installed.on(shop, old).python(READ_MARK).wait(check=False)
+    installed.on(c, old).run("zray-node", "drain", "self", *DIR, timeout_s=120)
     wait_until(lambda: not c.daemons(), 60)
     assert too_late in start(c).wait(check=False)
-    start(installed.on(c, NEW)).wait()
+    start(installed.on(c, new)).wait()
     await_purchases()
 
     customers.send()

@@ -175,7 +175,7 @@ class _Runtime(AllParts):
         self.objects = SimpleNamespace(before_result=None)
         self.call_timers = SimpleNamespace(timers={})
         self.functions = SimpleNamespace(put=lambda _digest, _code: None)  # See load_code().
-        self.actors, self.job = SimpleNamespace(call=self._call_actor, revived={}), JobState()
+        self.actors, self.job = SimpleNamespace(call=self._call_actor), JobState()
         self.control_handlers: dict[int, Any] = {}
         self.hooks = Hooks(before_wait=worker.send_step)
         self.alarms: dict[Any, float] = {}
@@ -264,7 +264,9 @@ class SimExecutionContext(ExecutionContext):
         worker.raise_if_killed()
         with (
             patch.object(global_state, "_runtime", self.runtime),
-            patch("zray.topics.subscriptions.move_rows"),  # This simulation has no topics.
+            # This simulation has no handles and no topics.
+            patch("zray.compat.legacy_addresses.adopt_earlier_ids"),
+            patch("zray.actors.recovery.subscriptions.StoredSubscriptions", return_value=None),
         ):
             self.actors.start(start)
         worker.raise_if_killed()

@@ -19,6 +19,7 @@ from zray.brokers.storage.wal_store import open_wal_store
 from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
 from zray.host.backup_file import BackupFile, read_parts
 from zray.journal.journal import read_journal
+from zray.journal.journal_reader import FENCING
 from zray.journal.journal_store import JournalStore
 from zray.protocol import limits
 from zray.protocol.journal_records import LOST, JournalRecord, record_key
@@ -264,7 +265,8 @@ def test_a_backup_of_format_2_restores_a_journal_into_the_directory_of_the_head(
     store = JournalStore(str(tmp_path))
     assert (record.state, record.holders) == (LOST, (store.holder,))
     store.repair(record.actor, is_durable=True)
-    assert list(read_journal(store.path(record.actor))) == [(2, b"call" * 100)]
+    *stored, (last_kind, _token) = read_journal(store.path(record.actor))
+    assert (stored, last_kind) == ([(2, b"call" * 100)], FENCING)
 
 
 def test_a_backup_of_format_4_awaits_an_omitted_actor_but_none_from_after_its_cut(tmp_path):

@@ -42,6 +42,7 @@ STORED = {
     **{"where": ["SPREAD", b"", False, {}], "restart_policy": [3, 60.0, 0.5, 2.0, b"classes"]},
     **{"groups": {"io": 2}, "has_max_concurrency": True, "writable": True, "checkpoint_every": 8},
     **{"survives": "node", "script_modules": MODULES, "keeps_references": True, "pins": [ACTOR]},
+    **{"address": ["space", "name", ACTOR.hex(), "revivable"], "ends_with_id": True},
     **{"creator": ACTOR, "load_failures": 1, "reloads": 2, "is_revived": True, "generation": 6},
     **{"code_change": ["key", "replay", UPGRADE, 1, "why", True, b"state"], "has_journal": True},
 }

@@ -13,7 +13,7 @@ def test_a_dropped_watch_is_forgotten_unless_another_process_may_have_it() -> No
     session = Session(PROCESS, NODE, lambda _kind, _reason: b"\x02")
     private, shared = session.tasks.take_numbers(), session.tasks.take_numbers()
     for number in (private, shared):
-        session.watches.add(number, ACTOR)
+        session.watches.add(number, session.actors.route(ACTOR))
     session.references.share(shared)
     session.references.garbage.extend((private, shared))
     session.references.collect()

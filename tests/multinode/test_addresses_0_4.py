@@ -1,0 +1,130 @@
+"""Follows revivable actors from a cluster of release 0.4.0 through a rollback and the raise."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests import last_release
+from tests.multinode.test_voters import SMALL
+
+PROGRAM = """
+    import subprocess, sys, time, zray
+
+    class Account:
+        def __init__(self, _key=None):
+            self.counts, self.others = {}, []
+
+        def begin(self):
+            self.me = zray.get_runtime_context().current_actor
+            self.me.add.options(every=0.2).remote("tick")
+            zray.topic("news").subscribe(self.me.add)
+
+        def add(self, label, _value=None):
+            self.counts[label] = self.counts.get(label, 0) + 1
+
+        def count(self, label):
+            return self.counts.get(label, 0)
+
+        def keep(self, others):
+            self.others += others
+
+        def pay(self):
+            for other in self.others:
+                other.add.remote("paid")
+            return len(self.others) // 2
+
+    def await_count(account, label, wanted):
+        while (count := zray.get(account.count.remote(label))) < wanted:
+            time.sleep(0.05)
+        return count
+
+    def find():
+        keys = zray.KeyedActors(Account, name="keys", shards=1, **far)
+        return [single.options(name="bob", **far).remote(), keys["k"]]
+
+    zray.init(sys.argv[1], namespace="bank")
+    far = {"lifetime": "detached", "num_cpus": 0, "resources": {"far": 0.1}}
+    single = zray.remote(Account).options(name="ann", recovery="state", get_if_exists=True)
+    ann = single.options(num_cpus=0, lifetime="detached", resources={"near": 1}).remote()
+    accounts = find()
+    paid, news = zray.get([accounts[0].count.remote(each) for each in ("paid", "news")])
+    zray.get([each.count.remote("") if news else each.begin.remote() for each in accounts])
+    zray.get(ann.keep.remote(accounts))  # It collects the handles of all lives.
+    if has_outage := sys.argv[2] == "outage":
+        print("ready", flush=True)
+        input()
+    paid += zray.get(ann.pay.remote())
+    if has_outage:
+        print("paid", flush=True)
+        input()
+    for each in accounts:
+        assert await_count(each, "paid", paid) == paid
+        await_count(each, "tick", zray.get(each.count.remote("tick")) + 2)
+    zray.topic("news").publish("news", None)
+    assert [await_count(each, "news", news + 1) for each in accounts] == [news + 1] * 2
+    print(accounts == find())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_stored_handles_timers_and_subscriptions_outlast_the_upgrade(place, tmp_path):
+    old, new = last_release.install(tmp_path / "old"), Path(sys.executable).parent
+    where = {"env": place.env | {"PYTHONPATH": ""}, "cwd": place.folder, "text": True}
+    program = place.program(PROGRAM)
+
+    def command(release, name, *words):
+        line = [release / "zray-node", *words, "--dir", place.folder / name]
+        return subprocess.check_output(line, timeout=90, **where)
+
+    def start(release, name):
+        role = ("--head",) if name == "near" else ("--join", head["address"])
+        resources = "--resources", json.dumps({name: 1})
+        return json.loads(
+            command(release, name, "start", *SMALL, *role, *resources, "--keys", "none")
+        )
+
+    def restart(release, *names):
+        for name in reversed(names):
+            command(release, name, "stop")
+        for name in names:
+            start(release, name)
+
+    def check(release, *, comes_back_as=None):
+        """Run the program, and return whether its first handles equal new ones."""
+        line = [release / "python", program, head["directory"], "outage" * bool(comes_back_as)]
+        driver = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **where)
+        place.children.append(driver)
+        if comes_back_as:
+            assert driver.stdout.readline() == "ready\n"
+            command(release, "far", "stop", "--force")
+            print(file=driver.stdin, flush=True)
+            assert driver.stdout.readline() == "paid\n"
+            start(comes_back_as, "far")
+        output, _ = driver.communicate("\n", timeout=60)
+        assert driver.returncode == 0
+        place.children.remove(driver)
+        return output.split()[-1] == "True"
+
+    head = start(old, "near")
+    start(old, "far")
+    check(old)
+    restart(old, "far")
+    check(old)
+    check(new)
+    restart(new, "far")
+    check(old)
+    restart(new, "near", "far")
+    assert not check(new, comes_back_as=old)
+    restart(old, "near", "far")
+    check(old)
+    restart(new, "near", "far")
+    check(new)
+    command(new, "near", "cluster-version", "--raise")
+    assert check(new, comes_back_as=new)
+    assert check(new, comes_back_as=new)
+    restart(new, "near", "far")
+    check(new)
