@@ -230,7 +230,9 @@ class IdempotentCalls:
             with self._lock:
                 self.idempotency_keys.roll_back(route.identity, idempotency_key)
             return
-        runtime.actors.ignore_result(number)
+        with runtime.lock:
+            runtime.session.references.unhandled_errors.ignore(number)
+        runtime.garbage.append(number)
 
 
 def _values_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:

@@ -11,7 +11,7 @@ from tests import last_release
 from tests.multinode.test_voters import SMALL
 
 PROGRAM = """
-    import subprocess, sys, time, zray
+    import contextlib, sys, time, zray
 
     class Account:
         def __init__(self, _key=None):
@@ -49,6 +49,10 @@ PROGRAM = """
     far = {"lifetime": "detached", "num_cpus": 0, "resources": {"far": 0.1}}
     single = zray.remote(Account).options(name="ann", recovery="state", get_if_exists=True)
     ann = single.options(num_cpus=0, lifetime="detached", resources={"near": 1}).remote()
+    while zray.__version__ == "0.4.0":  # Its handles end with an id that is about to be replaced.
+        with contextlib.suppress(zray.exceptions.ZrayError):
+            zray.get([each.count.remote("") for each in find()])
+            break
     accounts = find()
     paid, news = zray.get([accounts[0].count.remote(each) for each in ("paid", "news")])
     zray.get([each.count.remote("") if news else each.begin.remote() for each in accounts])

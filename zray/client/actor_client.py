@@ -243,14 +243,6 @@ class ActorClient:
             self._session.after_arrival()
         self._connection.followers.wake_all()
 
-    def ignore_result(self, number: int) -> None:
-        """Drop the result of a call, and report no error of it."""
-        with self._lock:
-            tracker = self._session.references.unhandled_errors
-            tracker.dismiss(number)
-            tracker.passed_on(number)
-        self._client.garbage.append(number)
-
     def _on_incarnations_ended(self, message: messages.IncarnationsEnded) -> None:
         with self._lock:
             for actor, incarnation in message.incarnations:

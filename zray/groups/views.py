@@ -141,8 +141,7 @@ class Membership:
                     runtime.session.actors.bind(route, member._ref.id)
         self._is_durable = self.name is not None and view.members[0]._route.durable is not None
         with runtime.lock:  # The ref's error is a signal, which must not be printed.
-            runtime.session.references.unhandled_errors.dismiss(view.outdated.key)
-            runtime.session.references.unhandled_errors.passed_on(view.outdated.key)
+            runtime.session.references.unhandled_errors.ignore(view.outdated.key)
         runtime.waiter.locate([view.outdated.key], Purpose.GET)
         runtime.sender.flush()
         # A new route to a dead actor looks alive until the node has replied.

@@ -136,6 +136,11 @@ class UnhandledErrorTracker:
         if failure is not None:
             failure.was_retrieved = True
 
+    def ignore(self, key: Key) -> None:
+        """Suppress the error of this key, whether or not it has arrived."""
+        self.dismiss(key)
+        self.passed_on(key)
+
     def dropped(self, key: Key, *, is_here: bool, is_shared: bool = False) -> None:
         """Handle the drop of the last local reference to a tracked key.
 

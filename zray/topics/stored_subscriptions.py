@@ -80,5 +80,7 @@ def storing(method: ActorMethod, change: SubscriptionChange) -> Generator[None]:
         number = unmetered(
             runtime.actors.call, route, STORE_SUBSCRIPTIONS, 0, (), {}, -1, method._ref
         )
-    runtime.actors.ignore_result(number)  # An actor that is away reads its queue when it starts.
+    with runtime.lock:  # An actor that is away reads its queue when it starts.
+        runtime.session.references.unhandled_errors.ignore(number)
+    runtime.garbage.append(number)
     runtime.sender.flush()
