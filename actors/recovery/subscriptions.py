@@ -121,10 +121,12 @@ class StoredSubscriptions:
                 self._apply(each._replace(namespace=own))
                 renamed[each.namespace] = own
         self._store(renamed)
-        for stem, each in self._stored.items():
+        for stem, each in [*self._stored.items()]:
             if each.method not in self._instance.spec.methods:
-                text = "zray: %s gets no messages of topic %r, because its class has lost %s"
+                text = "zray: %s leaves topic %r, because its class has no method %s any more"
                 _log.warning(text, self._instance.description, each.topic, each.method)
+                del self._stored[stem]  # The checkpoint of a successful resume records that.
+                self._delete(self._index.keys(stem))
             elif not self._index.keys(stem):
                 self._register(stem, each)
         if self._stored:

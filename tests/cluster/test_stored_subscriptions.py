@@ -102,3 +102,15 @@ def test_a_subscription_takes_no_place_among_max_pending_calls(tmp_path):
         taken = listener.take.remote()
         zray.topic("news").subscribe(listener.hear, "b")
         assert zray.get(taken) == []
+
+
+def test_a_start_hook_decides_on_its_own_subscriptions_in_each_run(tmp_path):
+    for prefix in ("task", "driver"):
+
+        class Hooked(listener_class().__wrapped__):
+            def __zray_start__(self, prefix=prefix):
+                self.listen(prefix)
+
+        with zray.init("local", num_cpus=1):
+            options = {"name": "ear", "durable": str(tmp_path), "recovery": "state"}
+            assert heard(zray.remote(Hooked).options(**options).remote()) == ["init", prefix]

@@ -68,7 +68,7 @@ def describe_object(session: Session, object_id: bytes) -> dict[str, Any]:
         is_here = session.references.is_shared(key)
         return {"state": "AWAITED" if is_here else "UNKNOWN"}
     if key in session.watches.pending:
-        return {"state": "WATCH", "actor": session.watches.pending[key]}
+        return {"state": "WATCH", "actor": session.watches.pending[key].actor}
     number = task_number_of(key)
     waiting = _waiting_call(session, number)
     if waiting is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
@@ -71,7 +72,7 @@ class Topic:
     ) -> None:
         """Have ``method(key, value)`` called for every later message whose key has this prefix.
 
-        The subscription survives restarts of the actor, ends with it, and does not keep it alive.
+        The subscription lasts as long as the actor's address, and does not keep the actor alive.
         Subscribing again changes only the options. A method gets a message once, even if several
         of its prefixes match. A key of KeyedActors keeps its subscriptions until it is deleted.
 
@@ -110,6 +111,9 @@ class Topic:
         encoded, runtime = _checked_key("prefix", prefix), global_state.runtime()
         publisher = Publisher.of(runtime)
         row = Row(encoded, backlog, method._weak()._reduce()[1], is_journaled, conflate)
+        # As with a timer, __zray_start__ makes its subscription again, perhaps with new code.
+        recorder = runtime.hooks.recorder
+        is_transient = is_own and recorder is not None and not recorder.is_in_actor()
 
         def add() -> None:
             publisher.sweeper.sample()
@@ -117,7 +121,7 @@ class Topic:
                 change = SubscriptionChange(
                     self.name, self.namespace, method._name, encoded, packb(row)
                 )
-                with storing(method, change):
+                with nullcontext() if is_transient else storing(method, change):
                     publisher.subscriptions((self.name, self.namespace)).add(method, row)
             else:
                 subscribe_key(self.name, self.namespace, method, row)

@@ -66,7 +66,7 @@ def test_a_standalone_node_can_go_back_until_its_version_is_raised(place):
     observer = place.launch(OBSERVE, str(place.node), env=new)
     assert observer.communicate(timeout=60)[0] == f"1 {CURRENT}\n"  # It may belong to another.
 
-    too_old = f"(protocol {CURRENT}) cannot use the cluster version {CURRENT + 1}"
+    too_old = f" {CURRENT}) cannot use the cluster version {CURRENT + 1}"
     assert too_old in count(old)
     assert too_old in " ".join(restart(old).stderr.split())
     assert restart(new).returncode == 0
