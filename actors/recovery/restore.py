@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.client.actor_client import STREAMING
-from zray.compat import legacy_addresses
+from zray.compat import legacy_revivals
 from zray.journal.journal import LOST_STATE_ADVICE, DamagedJournalError
 from zray.journal.journal_reader import CREATION, JournalContents, JournaledCall
 from zray.protocol.ids import number_of, owner_of
@@ -127,7 +127,7 @@ class Restorer:
             and origin.identity != instance.info.identity
             and not instance.spec.durable
         ):
-            legacy_addresses.adopt_earlier_ids(self._context.runtime, instance.info, origin)
+            legacy_revivals.adopt_earlier_ids(self._context.runtime, instance.info, origin)
         if origin is None or (has_new_class and contents.checkpoint is None):
             self._create(construct)
         else:

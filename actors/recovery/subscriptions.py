@@ -24,6 +24,7 @@ from zray.protocol.specs import is_anonymous
 from zray.topics.stored_subscriptions import ChangeQueue
 from zray.topics.subscriptions import Row, await_leases, digest, stem_of
 
+from .. import current_task
 from ..methods.instance import Instance
 
 _RETRY_S = 1.0
@@ -70,7 +71,7 @@ class StoredSubscriptions:
 
     def _store_own(self) -> bool:
         """Do as store() does, for the actor's own code. No other thread may write the journal."""
-        if is_own := get_ident() == self._thread:
+        if is_own := get_ident() == self._thread and not current_task.is_background():
             self.store()
         return is_own
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.mutants.driver_links import DRIVER_LINKS
+from tests.mutants.addresses import ADDRESSES
 from tests.mutants.durable import DURABLE
 from tests.mutants.failover import HOMES
 from tests.mutants.fast_paths import SHORT_WAYS
@@ -279,4 +280,5 @@ FAULTS = (
     *RETENTION,
     *MONTHS,
     *PLAIN_PYTHON,
+    *ADDRESSES,
 )

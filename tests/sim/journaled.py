@@ -265,7 +265,7 @@ class SimExecutionContext(ExecutionContext):
         with (
             patch.object(global_state, "_runtime", self.runtime),
             # This simulation has no handles and no topics.
-            patch("zray.compat.legacy_addresses.adopt_earlier_ids"),
+            patch("zray.compat.legacy_revivals.adopt_earlier_ids"),
             patch("zray.actors.recovery.subscriptions.StoredSubscriptions", return_value=None),
         ):
             self.actors.start(start)

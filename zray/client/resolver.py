@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from zray import errors
 from zray.client.name_lookup import find_replica
+from zray.compat import legacy_lookups
 from zray.net.retry import start_thread
 from zray.protocol import addresses, knobs, messages, outcome, version
 from zray.protocol.addresses import INFERRED, Address
@@ -56,7 +57,7 @@ class Resolver:
         self.handle_refs: WeakValueDictionary[int, ObjectRef[Any]] = WeakValueDictionary()
         """The references in handles with an address, by id(). They need not survive."""
         self.aliases: dict[bytes | tuple[str, ...], ActorRoute] = {}
-        """See zray/compat/legacy_addresses.py."""
+        """See zray/compat/legacy_revivals.py."""
         self._inherited: WeakKeyDictionary[ActorRoute, ActorRoute] = WeakKeyDictionary()
         """Keeps the route of a name for as long as a lost session's handles use it."""
         self._waiting_since: WeakKeyDictionary[ActorRoute, tuple[int, float]] = WeakKeyDictionary()
@@ -228,9 +229,7 @@ class Resolver:
         rpc = self._client.rpc
         holder = None if holders is None else holders.enter_context(self._reply_holder())
         if version.in_use() < addresses.SINCE:
-            from zray.compat import legacy_addresses
-
-            return legacy_addresses.resolve(rpc, address, holder)
+            return legacy_lookups.resolve(rpc.request, address, holder)
         reply: Resolution = convert(rpc.request(messages.Resolve(address, holder)), Resolution)
         return reply
 

@@ -37,6 +37,7 @@ class ExecutionInfo:
         "group",
         "has_ended",
         "incarnation",
+        "is_in_start_hook",
         "is_replaying",
         "is_restarted",
         "journal_path",
@@ -61,6 +62,7 @@ class ExecutionInfo:
         """The prefix of the actor's output in the driver: its class name or its repr()."""
         self.incarnation = 0
         self.is_restarted = False
+        self.is_in_start_hook = False
         self.is_replaying = False
         """Whether the actor repeats a call or an __init__ that an earlier incarnation completed."""
         self.has_ended = False

@@ -112,8 +112,7 @@ class Topic:
         publisher = Publisher.of(runtime)
         row = Row(encoded, backlog, method._weak()._reduce()[1], is_journaled, conflate)
         # As with a timer, __zray_start__ makes its subscription again, perhaps with new code.
-        recorder = runtime.hooks.recorder
-        is_transient = is_own and recorder is not None and not recorder.is_in_actor()
+        is_transient = is_own and execution is not None and execution.info.is_in_start_hook
 
         def add() -> None:
             publisher.sweeper.sample()

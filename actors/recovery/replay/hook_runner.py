@@ -40,8 +40,10 @@ class HookRunner:
             timer = self._timers.timers.get(number)
             if timer is not None and timer.owner is instance.info:
                 self._timers.cancel(timer)
+        instance.info.is_in_start_hook = True  # An exception ends the incarnation.
         with self._parts.outside_journal():
             has_hook = instance.run_start_hook()
+        instance.info.is_in_start_hook = False
         # From now on the hook's threads may read the token while calls write to the journal.
         self._parts.checkpointer.fencing.write()
         return has_hook

@@ -11,29 +11,14 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from zray import errors
-from zray.client.name_lookup import find_named
 from zray.protocol import messages
-from zray.protocol.addresses import DURABLE, Address
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.packing import packb, unpackb
-from zray.protocol.specs import Resolution
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
-    from zray.client.rpc import RpcClient
     from zray.client.task_context import ExecutionInfo
     from zray.journal.checkpoints import Origin
-
-
-def resolve(rpc: RpcClient, address: Address, holder: bytes | None) -> Resolution:
-    """Do as RESOLVE does, with the requests that a node of release 0.4 knows."""
-    namespace, name, token, kind = address
-    found = find_named(rpc, namespace, name, holder) if holder else None
-    if (found and found.has(address)) or (kind == DURABLE and token):
-        return Resolution(found, True)
-    if kind == DURABLE:
-        return Resolution(found, rpc.request(messages.HasDurableState(namespace, name)))
-    return Resolution(found, rpc.request(messages.MayRevive(namespace, name, bytes.fromhex(token))))
 
 
 def adopt_earlier_ids(runtime: CoreWorker, info: ExecutionInfo, origin: Origin) -> None:
