@@ -20,7 +20,6 @@ from tests.house.test_released_names import MODULES, RELEASED
 END_TO_END = ("tests.cluster", "tests.multinode", "tests.chaos", "tests.compat", "tests.behaviour")
 SHARED = (
     *("tests.history", "tests.house.sources", "tests.kernel"),
-    *("tests.environments", "tests.last_release"),
     *("tests.leaks", "tests.leases", "tests.printed", "tests.tiers", "tests.waiting"),
 )
 """Helper modules that end-to-end tests may import. The rule applies to them too."""

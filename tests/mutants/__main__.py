@@ -14,7 +14,7 @@ from tests.mutants.fault import Fault
 from tests.mutants.faults import FAULTS
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("zray", "brokers", "actors", "tests")
+FOLDERS = ("zray", "brokers", "actors", "tests", "docs")
 TEST_S = 120
 COPIES = 2
 ATTEMPTS = 3

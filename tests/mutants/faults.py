@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.mutants.driver_links import DRIVER_LINKS
 from tests.mutants.addresses import ADDRESSES
+from tests.mutants.driver_links import DRIVER_LINKS
 from tests.mutants.durable import DURABLE
 from tests.mutants.failover import HOMES
 from tests.mutants.fast_paths import SHORT_WAYS

@@ -28,9 +28,8 @@ class UnreachableActors(dict[ActorId, bool]):
         has_asked = self.get(status.actor)
         self[status.actor] = False
         if has_asked and (route := self._actors.unlocated.get(status.actor)) is not None:
-            route.cause = status.cause
             numbers = [row.number for row in route.outgoing]
-            self._actors.fail_calls(route, numbers, even_persistent=False)
+            self._actors.fail_calls(route, numbers, status.cause, even_persistent=False)
         self.ask_again()
         return True
 

@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.actor.handle import ActorMethod, _restore_weak_method
 from zray.groups.fan_out import Table
-from zray.protocol import addresses, messages, version
-from zray.protocol.end_reasons import NODE_LOST
+from zray.protocol import messages
 from zray.protocol.method_names import PINNED, STAMP, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import BRIDGES_NAMESPACE
@@ -98,11 +97,6 @@ class Subscription:
     @property
     def held_count(self) -> int:
         return 0 if self.conflation is None else len(self.conflation.held)
-
-    def may_be_unreachable(self, runtime: CoreWorker) -> bool:
-        """Return whether a lost actor may be one of another remote driver, under version 5."""
-        is_unlinked = runtime.is_remote_driver and version.in_use() < addresses.SINCE
-        return is_unlinked and self.route.end_reason == NODE_LOST
 
     def stamped_name(self, message: Held) -> bytes:
         """Return the method field of a conflated message, by which the subscriber orders it."""
@@ -256,7 +250,7 @@ def _delete_if_ended(runtime: CoreWorker, subscription: Subscription) -> bool:
         resolver.resolve(route)  # A new actor may be running before it has written any state.
         if not route.has_ended:
             return False
-    elif not subscription.has_ended or subscription.may_be_unreachable(runtime):
+    elif not subscription.has_ended:
         return False
     Table(runtime, _TABLE).delete(subscription.key)
     return True
