@@ -55,6 +55,7 @@ from .telemetry import breakpoint_hook, log_prefix
 from .telemetry.events import CoalescedSpan
 from .telemetry.slow_imports import SlowImports
 from .telemetry.stack_dump import WorkerInspector
+from .telemetry.stalls import StallWatch
 from .work_queue import ActorEnd, LoadedTaskClass, TaskRange
 
 _NEXT_MAX = knobs.tunes(64, tiny=1)
@@ -126,6 +127,7 @@ class WorkerLoop(Worker):
             }
         )
         debug_state.install(runtime, WorkerInspector(context, self.actors).details)
+        self._stalls = StallWatch(self.actors)
         code_holders.install(runtime)
         runtime.hooks.worker = self
 
@@ -319,6 +321,7 @@ class WorkerLoop(Worker):
             self.context.values.release_ahead()
             self.queue.items.appendleft(start)
             return
+        self._stalls.start()
         self.actors.start(start)
 
     # -- shared workers --------------------------------------------------------------------------

@@ -111,6 +111,7 @@ from .state_api.health import event_totals
 from .state_api.peer_queries import PeerQueries
 from .state_api.process_queries import ProcessQueries
 from .state_api.recent_counts import SAMPLE_S, RecentCounts
+from .state_api.stall_warnings import StallWarnings
 from .version_follower import VersionFollower
 
 if TYPE_CHECKING:
@@ -294,6 +295,7 @@ class Node:
         self.recent_events = RecentCounts(partial(event_totals, self))
         self.loop.call_every(SAMPLE_S, self.recent_events.sample)
         self.deadlock_detector = DeadlockMonitor(self)
+        self.stall_warnings = StallWarnings(self)
 
         preloading.start_for_node(self, self.settings.get("preload"))
         self.scheduler.start_pool()
@@ -310,6 +312,7 @@ class Node:
         self.code_holders.join(cluster)
         self.handovers.join(cluster)
         self.queries.join(cluster)
+        self.stall_warnings.join(cluster)
         self.log_forwarder.join(cluster)
         object_recovery.join(cluster)
 

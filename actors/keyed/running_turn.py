@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Any
 
 from zray.session.reference_counter import RefKey
 
@@ -30,10 +31,17 @@ class RunningTurn(RunningCall):
         return f"{self._store.label(self._turn.key.packed)}.{self.call.target.name}"
 
     @property
+    def value(self) -> Any:
+        return self._turn.key.value
+
+    @property
     def suspension(self) -> Suspension | None:
         fiber = self._turn.fiber
         frame = None if fiber is None or self._turn is self._fibers.turn else fiber.gr_frame
-        return None if frame is None else Suspension(frame, driven_by(frame))
+        if fiber is None or frame is None:
+            return None
+        parked = self._fibers.parked.get(fiber)
+        return Suspension(frame, driven_by(frame), () if parked is None else parked.ref_keys)
 
     @property
     def parked_for(self) -> Collection[RefKey] | None:

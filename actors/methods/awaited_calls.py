@@ -31,11 +31,30 @@ def has_thread(running: Execution) -> bool:
     return task is None or asyncio.current_task(task.get_loop()) is task
 
 
-class AwaitedObjects:
-    """The waits of one process at one moment (any thread)."""
+def other_stacks() -> dict[int, FrameType]:
+    """Return the innermost frame of each other thread."""
+    stacks = sys._current_frames()
+    stacks.pop(threading.get_ident(), None)  # Its frame would keep all stacks alive in a cycle.
+    return stacks
 
-    def __init__(self, runtime: CoreWorker) -> None:
-        self._runtime = runtime
+
+def awaited_future(task: Any) -> Any:
+    """Return the future for which a task is suspended, also inside Python 3.11's wait_for()."""
+    frames = frames_of(task)
+    is_timed = frames and frames[-1].f_code is asyncio.wait_for.__code__
+    inner = frames[-1].f_locals.get("fut") if is_timed else None
+    return inner if asyncio.isfuture(inner) else task._fut_waiter
+
+
+class AwaitedObjects:
+    """The waits of one process at one moment (any thread).
+
+    Args:
+        with_timed: also follow an await that a timeout or a cancellation may end.
+    """
+
+    def __init__(self, runtime: CoreWorker, *, with_timed: bool = False) -> None:
+        self._runtime, self._with_timed = runtime, with_timed
         self._timed: dict[asyncio.AbstractEventLoop, Container[int]] = {}
         self._cancellers: dict[asyncio.AbstractEventLoop, dict[int, list[int]]] = {}
 
@@ -68,7 +87,8 @@ class AwaitedObjects:
             return found
         # A cancellation cannot interrupt a blocking wait.
         is_blocking = asyncio.current_task(awaited.get_loop()) is awaited and b"" not in found
-        return found if is_blocking or not self.may_be_cancelled(awaited, path) else set()
+        is_needed = is_blocking or self._with_timed or not self.may_be_cancelled(awaited, path)
+        return found if is_needed else set()
 
     def may_be_cancelled(self, task: asyncio.Task[Any], waiters: Container[int]) -> bool:
         """Return whether a timer refers to a task, or a task other than these may cancel it."""
@@ -125,11 +145,12 @@ class AwaitedObjects:
         if (parked := getattr(coroutine, "parked", None)) is not None:  # A key's plain wait.
             return [*parked.ref_keys] if parked.is_strict else ()
         frames = [f for f in frames_of(task) if f.f_globals.get("__name__") != "asyncio.locks"]
-        return (frames and _members_of(frames[-1])) or [task._fut_waiter]
+        future = awaited_future(task) if self._with_timed else task._fut_waiter
+        return (frames and _members_of(frames[-1])) or [future]
 
     @cached_property
     def _stacks(self) -> dict[int, FrameType]:
-        return sys._current_frames()
+        return other_stacks()
 
     @cached_property
     def _jobs(self) -> dict[object, tuple[_Thread]]:

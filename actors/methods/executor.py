@@ -31,6 +31,8 @@ class Suspension(NamedTuple):
     frame: FrameType
     coroutine: Any
     """The coroutine that the fiber drives, or None."""
+    ref_keys: Collection[RefKey]
+    """The objects of its blocking wait, of which it may need only some."""
 
 
 class RunningCall:
@@ -50,6 +52,11 @@ class RunningCall:
     def label(self) -> str:
         """The name of the call in an error."""
         return self.name
+
+    @property
+    def value(self) -> Any:
+        """The user's object whose method runs."""
+        return self.instance.value
 
     @property
     def suspension(self) -> Suspension | None:

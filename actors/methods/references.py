@@ -64,7 +64,7 @@ def is_users_module(name: str) -> bool:
     return package != "zray" and not is_library(package)
 
 
-def _data_in(value: Any) -> Iterable[Any]:
+def data_in(value: Any) -> Iterable[Any]:
     if type(value) is FunctionType:
         return value.__closure__ or ()
     is_opaque = issubclass(type(value), _OPAQUE) or package_of(value) == "zray"
@@ -74,7 +74,7 @@ def _data_in(value: Any) -> Iterable[Any]:
 def reachable(
     roots: Iterable[Any],
     boundary: type | None = None,
-    follow: Callable[[Any], Iterable[Any]] = _data_in,
+    follow: Callable[[Any], Iterable[Any]] = data_in,
 ) -> dict[int, Any]:
     """Return the objects that the roots lead to, by id, but not through a `boundary` instance."""
     found, stack = dict[int, Any](), [*roots]
@@ -104,10 +104,10 @@ def _globals_in(value: Any) -> Iterable[Any]:
         return [*vars(value).values()]
     if issubclass(kind, type) and is_users_module(str(value.__module__)):
         return *vars(value).values(), *value.__bases__
-    return (data := _data_in(value)) and [*data, *_namespace_of(value).values()]
+    return (data := data_in(value)) and [*data, *namespace_of(value).values()]
 
 
-def _namespace_of(value: Any) -> dict[str, Any]:
+def namespace_of(value: Any) -> dict[str, Any]:
     """Return an object's __dict__ without running a proxy's __getattr__."""
     try:
         return {**object.__getattribute__(value, "__dict__")}
@@ -128,6 +128,6 @@ def usable_by(coroutines: Iterable[tuple[Any, FrameType]]) -> dict[int, Any]:
 
 
 def _named_in(names: Collection[str], value: Any) -> Iterable[Any]:
-    if package_of(value) in _TRANSPARENT or not (namespace := _namespace_of(value)):
-        return _data_in(value)
+    if package_of(value) in _TRANSPARENT or not (namespace := namespace_of(value)):
+        return data_in(value)
     return map(namespace.get, names)

@@ -7,6 +7,8 @@ Files (P = pure state machine, S = does I/O):
     slow_imports.py     S  reports slow imports, so that the driver can suggest `preload`
     stack_dump.py       S  lists running and queued work for the state API
     stalls.py           S  finds the actors whose waiting calls do not advance
+    wait_edges.py       S  the edges of tasks and calls in the wait-for graph
+    signals.py          S  finds the queued call that would signal a method's event
     log_prefix.py       S  prefixes printed lines with the name of their task or actor
     breakpoint_hook.py  S  makes breakpoint() wait for `zray-node debug`
     debugger.py         S  pdb over a Unix socket

@@ -40,6 +40,7 @@ from ..methods.event_loop import EventLoop
 from ..methods.executor import RunningCall
 from ..work_queue import TaskRange
 from .stalls import queue_waits
+from .wait_edges import WaitEdges
 
 _READ_S = 0.2
 """The time limit for reading the transport. The node waits PROCESS_STATE_S for the reply."""
@@ -61,17 +62,18 @@ class WorkerInspector:
         self._actors = actors
         self._awaited: AwaitedObjects
 
-    def details(self, threads: dict[int, FrameType], stacks: bool) -> dict[str, Any]:
+    def details(self, threads: dict[int, FrameType], about: bytes | None) -> dict[str, Any]:
         """Return the running and the queued work (I/O thread).
 
         Args:
             threads: the innermost frame of each thread.
-            stacks: whether to include the stack of each run.
+            about: None for no stacks. With an id, the result also has that item's edges.
         """
         # Unread messages count as queued work too.
         runtime, until = self._context.runtime, time.monotonic() + _READ_S
         while not runtime.receiver.read_pending(ROWS_MAX) and time.monotonic() < until:
             continue
+        stacks = about is not None
         runs, self._awaited = [*self._running()], AwaitedObjects(runtime)
         running = [run.row | self._stack(run, threads) if stacks else run.row for run in runs]
         queued, waits = self._queued(), [*queue_waits(self._actors, time.monotonic())]
@@ -85,6 +87,7 @@ class WorkerInspector:
             "queued_count": sum(row["count"] for row in queued),
             "unread": self._context.outbound.stalled()[:ROWS_MAX],
             "shards": self._actors.shard_counts(),
+            "edges": WaitEdges(self._actors, threads).describe(about) if about else {},
             "queue_waits": longest,
             "loop_stack": self._loop_stack(runs, threads) if stacks and waits else [],
         }
@@ -110,7 +113,7 @@ class WorkerInspector:
     def _stack(self, run: _Run, threads: dict[int, FrameType]) -> dict[str, Any]:
         running = run.execution
         if run.call is not None and (suspension := run.call.suspension) is not None:
-            frame, steps = suspension
+            frame, steps, _ref_keys = suspension
             ref_keys = run.call.parked_for or self._awaited.of(running)
             stack = _coroutine_stack(steps) if steps else stack_of(frame)
             return {"stack": stack, **describe_wait(self._context.runtime, ref_keys)}

@@ -707,6 +707,11 @@ def _state(node: Node, process: Process, rpc: messages.State) -> None:
     node.process_queries.on_state(process, rpc.request, rpc.state)
 
 
+@_handles(messages.CallsBlocked)
+def _calls_blocked(node: Node, worker: Process, rpc: messages.CallsBlocked) -> None:
+    node.stall_warnings.on_blocked(worker.process_id, rpc.calls)
+
+
 @_handles(messages.Stop)
 def _stop(node: Node, process: Process, rpc: messages.Stop) -> None:
     node.loop.stop(f"{process} asked: {rpc.reason}", is_requested=True)

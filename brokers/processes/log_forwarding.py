@@ -105,7 +105,7 @@ class LogForwarder:
         self._node = node
         self._sender = sender
         self._drivers = drivers
-        self._job_of = job_of
+        self.job_of = job_of
         self._log = log
         self.unsent: dict[str, list[Line]] = {}
         """The unsent lines, by job."""
@@ -126,7 +126,7 @@ class LogForwarder:
         """Collect lines that a worker has printed."""
         # Output of C code has no name, so use the last task's.
         default_name = worker.label or "worker"
-        self.unsent.setdefault(self._job_of(worker.process), []).extend(
+        self.unsent.setdefault(self.job_of(worker.process), []).extend(
             (f"{name or default_name} {worker.pid}", is_stderr, text)
             for name, text in map(split, lines)
         )

@@ -26,6 +26,7 @@ Files (P = pure state machine, S = does I/O):
     health.py            S  Health checks of a node and its cluster.
     recent_counts.py     P  A sliding window over the counters that health checks report.
     stalled_actors.py    S  Finds the actors whose waiting calls do not advance.
+    stall_warnings.py    S  Warns the drivers that wait for a deadlocked actor.
     explain.py           S  Explains one step of why something is waiting.
     pending_reasons.py   S  Explains why a task or an actor has no worker.
     wait_graph.py        P  Walks the wait-for graph and detects cycles.

@@ -32,7 +32,7 @@ from .incremental import Steps, in_steps
 from .local_handlers import MATCHES_MAX
 from .peer_queries import GCS
 from .scatter_gather import GatherResult, merge_rows
-from .wait_graph import WaitGraphWalk, WaitTarget
+from .wait_graph import Explanation, WaitGraphWalk, WaitTarget
 
 if TYPE_CHECKING:
     from ..node import Node
@@ -423,7 +423,8 @@ async def _advance(node: Node, walk: WaitGraphWalk) -> None:
 
     async def visit(step: int, target: WaitTarget) -> None:
         try:
-            walk.explained(step, *_parse_explanation(await _explain(node, target)))
+            row, next_steps, _options = await explain_step(node, target)
+            walk.explained(step, row, next_steps)
         except errors.ClusterError as error:
             walk.failed(step, str(error))
         await _advance(node, walk)
@@ -432,7 +433,8 @@ async def _advance(node: Node, walk: WaitGraphWalk) -> None:
     await gather(*(visit(command.step, command.target) for command in commands))
 
 
-async def _explain(node: Node, target: WaitTarget) -> Any:
+async def explain_step(node: Node, target: WaitTarget) -> Explanation:
+    """Ask the node of a target for its explanation, or raise ClusterError."""
     cluster = node.cluster
     owner_node = target.node if cluster is None else cluster.membership.owner_node_of(target.node)
     if owner_node not in all_nodes(node):
@@ -444,7 +446,7 @@ async def _explain(node: Node, target: WaitTarget) -> Any:
             f"node {owner_node.hex()} is alive, but node {node.node_id.hex()} has no link to it"
         )
     arguments = {"id": target.target_id, "about": target.about}
-    return await _query_one(node, owner_node, "explain", arguments)
+    return _parse_explanation(await _query_one(node, owner_node, "explain", arguments))
 
 
 def _is_reachable(node: Node, other: NodeId) -> bool:
@@ -454,19 +456,21 @@ def _is_reachable(node: Node, other: NodeId) -> bool:
     return other in members and members.links.is_connected(members[other].link)
 
 
-def _parse_explanation(row: Any) -> tuple[dict[str, Any], list[WaitTarget]]:
+def _parse_explanation(row: Any) -> Explanation:
     """Validate a node's explanation, and return it with the targets to visit next."""
     if not isinstance(row, dict) or type(row.get("text")) is not str:
-        return {"state": "UNEXPLAINED", "text": "its node gave no explanation"}, []
-    next_steps = row.pop("next", [])
-    if not isinstance(next_steps, list):
-        next_steps = []
-    targets = [
+        return Explanation({"state": "UNEXPLAINED", "text": "its node gave no explanation"}, [], [])
+    next_steps, options = _targets(row.pop("next", [])), row.pop("options", [])
+    options = [*map(_targets, options)] if isinstance(options, list) else []
+    return Explanation({"state": "", **row}, next_steps, options)
+
+
+def _targets(rows: Any) -> list[WaitTarget]:
+    return [
         WaitTarget(*each)
-        for each in next_steps
+        for each in (rows if isinstance(rows, list) else ())
         if isinstance(each, list) and len(each) == 3 and all(type(field) is bytes for field in each)
     ]
-    return {"state": "", **row}, targets
 
 
 # -- logs ------------------------------------------------------------------------------------------

@@ -2,7 +2,8 @@
 
 The query goes to the owner node of the id. That node asks the process concerned, checks its own
 tables, and replies with one row: the kind, the state, a sentence, a duration, a stack, and the next
-targets to explain. A state that cannot be determined is reported as unknown.
+targets to explain. A state that cannot be determined is reported as unknown. The row of a
+worker also has the exact "options" of the item of interest (wait_graph.py).
 """
 
 from __future__ import annotations
@@ -355,7 +356,8 @@ async def _explain_process(node: Node, process_id: bytes, about: bytes) -> list[
     if process is None:
         text = "no such process exists (any more): its work is retried or fails"
         return [row("process", "DEAD", text)]
-    replies, silent = await node.process_queries.query([process_id], b"")
+    item = about if len(about) == OBJECT_ID_BYTES else b""
+    replies, silent = await node.process_queries.query([process_id], item)
     state = replies.get(process_id)
     kind = process.role
     if state is None:
@@ -363,11 +365,17 @@ async def _explain_process(node: Node, process_id: bytes, about: bytes) -> list[
     journal_wait = ""
     if kind == "worker" or (about and "queued" in state):
         explanation = {**_worker(process.pid, state, about), "kind": kind}
+        explanation["options"] = _options(process_id, state.get("edges", {}))
         journal_wait = "" if node.cluster is None else node.cluster.journals.why_held(process_id)
     else:
         explanation = _driver(process.pid, state)
     text = "; ".join(filter(None, (explanation["text"], journal_wait, _gcs_wait(node))))
     return [{**explanation, "text": text}]
+
+
+def _options(process_id: bytes, edges: Mapping[str, Any]) -> list[list[list[bytes]]]:
+    calls = [[_next_step(process_id, each) for each in option] for option in edges.get("calls", ())]
+    return calls or [[*map(_next_step, option)] for option in edges.get("objects", ())]
 
 
 def _gcs_wait(node: Node) -> str:
@@ -413,7 +421,10 @@ def _driver(pid: int, state: Mapping[str, Any]) -> Row:
 
 def _worker(pid: int, state: Mapping[str, Any], about: bytes) -> Row:
     running = state.get("running", [])
-    relevant = [run for run in running if about in (run["task"], run["actor"], b"")] or running
+    relevant = [run for run in running if about in (run["task"], run["actor"], b"")]
+    edges = state.get("edges", {})
+    blockers = {each for option in edges.get("calls", ()) for each in option}
+    relevant = relevant or [run for run in running if run["task"] in blockers] or running
     text, position = _queue_position(state, about)
     unread = state.get("unread", [])
     tasks = [about] if about in unread else [run["task"] for run in relevant]
@@ -439,9 +450,11 @@ def _worker(pid: int, state: Mapping[str, Any], about: bytes) -> Row:
         knobs.reached("_RUNS_SHOWN_MAX")
         runs_text += f"; and {len(relevant) - _RUNS_SHOWN_MAX} more"
     waits = f", which waits for {_count(count, 'object')}" if awaited else ""
+    if signal := edges.get("signal"):
+        waits = f", which {signal}"
     return row(
         "worker",
-        "WAITS" if awaited else "RUNNING",
+        "WAITS" if waits else "RUNNING",
         f"pid {pid}{text}: runs {runs_text}{waits}",
         pid=pid,
         name=first["name"],

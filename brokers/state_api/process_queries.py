@@ -146,6 +146,12 @@ class _About(_Wait, kw_only=True):
     first: int = 0
 
 
+class _Edges(Struct):
+    objects: list[list[ObjectId]] = []
+    calls: list[list[ObjectId]] = []
+    signal: str = ""
+
+
 class _State(Struct):
     """The keys of a state report on which the queries rely."""
 
@@ -162,3 +168,4 @@ class _State(Struct):
     queue_waits: list[QueueWait] = []
     loop_stack: list[str] = []
     about: _About = field(default_factory=_About)
+    edges: _Edges = field(default_factory=_Edges)

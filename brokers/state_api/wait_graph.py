@@ -3,15 +3,28 @@
 The node that owns an item explains it and names the next ones. An edge back to an ancestor is a
 cycle, and is reported as a deadlock. The walk explains each item once, and stops after steps_max
 steps. The caller handles timeouts by calling failed().
+
+A cycle alone proves nothing if an item needs only one of several others. DeadlockSearch therefore
+walks the exact edges, and decides by graph reduction in the AND-OR model.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct, field
 
 from zray.protocol.ids import NodeId
+
+_NEEDS_ALL_NEXT = (
+    "PENDING_ARGS_AVAIL",
+    "SUBMITTED_TO_WORKER",
+    "RUNNING",
+    "ASKED",
+    "WAITS_FOR_ACTOR",
+    "DEPENDENCIES_UNREADY",
+)
+"""The states in which an item cannot go on before all its next steps."""
 
 
 class WaitTarget(Struct, frozen=True):
@@ -26,6 +39,15 @@ class WaitTarget(Struct, frozen=True):
     node: NodeId
     target_id: bytes
     about: bytes = b""
+
+
+class Explanation(NamedTuple):
+    """A node's reply about one item."""
+
+    row: dict[str, Any]
+    next_steps: list[WaitTarget]
+    options: list[list[WaitTarget]]
+    """The item can go on if all targets of one option can. Only a worker's row has these."""
 
 
 class ExplainStep(Struct, frozen=True):
@@ -134,3 +156,58 @@ class WaitGraphWalk:
         for number, step in enumerate(self._steps):
             assert step.parent < number
             assert all(self._steps[child].parent == number for child in step.children)
+
+
+class DeadlockSearch:
+    """A depth-first walk that ends as soon as it knows whether its first item can go on."""
+
+    def __init__(self, root: WaitTarget, *, steps_max: int) -> None:
+        self._root, self._steps_max, self._stack = root, steps_max, [root]
+        self._known: dict[WaitTarget, Explanation] = {}
+        self._stuck: set[WaitTarget] = set()
+
+    def next_target(self) -> WaitTarget | None:
+        """Return the next item to explain, or None at the end."""
+        while self._stack and len(self._known) < self._steps_max:
+            if (target := self._stack.pop()) not in self._known:
+                return target
+        return None
+
+    def explained(self, target: WaitTarget, explanation: Explanation) -> None:
+        row, next_steps, options = explanation
+        options = options or [next_steps if row["state"] in _NEEDS_ALL_NEXT else []]
+        self._known[target] = explanation._replace(options=options)
+        targets = [each for option in options for each in option]
+        unknown = [each for each in targets if each not in self._known]
+        self._stack += reversed(unknown)
+        if unknown and len(unknown) == len(targets):
+            return  # Only the end of a path, or an edge to a known item, can decide anything.
+        self._stuck = self._reduce(set())
+        if self._root in self._stuck or self._root not in self._reduce({*self._stack}):
+            self._stack.clear()
+
+    def _reduce(self, assumed: set[WaitTarget]) -> set[WaitTarget]:
+        """Return the items that cannot go on, if all unexplained ones but the `assumed` can."""
+        stuck, count = {*self._known, *assumed}, 0
+        while count != len(stuck):
+            count = len(stuck)
+            for target, explanation in reversed(self._known.items()):
+                if any(map(stuck.isdisjoint, explanation.options)):
+                    stuck.discard(target)
+        return stuck
+
+    @property
+    def deadlocked(self) -> set[WaitTarget]:
+        """The items that can never go on. The set is empty unless the first item is one of them."""
+        return self._stuck if self._root in self._stuck else set()
+
+    def result(self, steps_max: int) -> list[dict[str, Any]]:
+        """Return the steps of `why` along one cycle of the deadlock."""
+        walk = WaitGraphWalk(self._root, steps_max=steps_max)
+        while walk.commands:
+            command = walk.commands.pop()
+            row, _next_steps, options = self._known[command.target]
+            walk.explained(
+                command.step, row, [each for each in options[0] if each in self._stuck][:1]
+            )
+        return walk.result()

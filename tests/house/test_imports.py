@@ -65,7 +65,7 @@ ACTOR_LAYERS = (
     ("recovery",),
     ("keyed",),
     ("lifecycle",),
-    ("telemetry.stalls", "telemetry.stack_dump"),
+    ("telemetry.stalls", "telemetry.stack_dump", "telemetry.wait_edges", "telemetry.signals"),
     ("worker_loop", "embedded"),
 )
 ACTOR_IMPORTS_UPWARDS = {

@@ -1,4 +1,4 @@
-"""Mutants of deadlines, timers and batches."""
+"""Mutants of deadlines, timers, batches and deadlock warnings."""
 
 from __future__ import annotations
 
@@ -7,8 +7,30 @@ from tests.mutants.fault import Fault
 _DEADLINES = "tests/cluster/test_deadlines.py -k "
 _TIMERS = "tests/cluster/test_timers.py -k "
 _BATCHES = "tests/cluster/test_batched_methods.py -k "
+_WARNINGS = "tests/whitebox/multinode/test_deadlock_warnings.py -k "
 
 TOOLKIT = (
+    Fault(
+        "stall warnings: each actor of a cycle warns",
+        "brokers/state_api/stall_warnings.py",
+        "if self._shown.keys().isdisjoint(subjects):",
+        "if True:",
+        _WARNINGS + "two_nodes",
+    ),
+    Fault(
+        "stall warnings: one stuck thread counts for all",
+        "brokers/state_api/wait_graph.py",
+        "if any(map(stuck.isdisjoint,",
+        "if all(map(stuck.isdisjoint,",
+        _WARNINGS + "free_a_slot",
+    ),
+    Fault(
+        "stall warnings: a timer that sets the event is ignored",
+        "actors/telemetry/signals.py",
+        "None if self._is_reached_by_others(siblings, callbacks) else call",
+        "call",
+        _WARNINGS + "long_method",
+    ),
     Fault(
         "mailbox: a reply waits for the checkpoint of a batch that is not full",
         "actors/recovery/journaled_executor.py",

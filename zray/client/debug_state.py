@@ -35,8 +35,8 @@ _TIMERS_LISTED = knobs.counts(10)
 _PACKAGE = os.path.dirname(os.path.abspath(errors.__file__)) + os.sep
 _INTERNAL_PATHS = (_PACKAGE, "<frozen", os.path.abspath(threading.__file__))
 
-Details = Callable[[dict[int, FrameType], bool], dict[str, Any]]
-"""Returns a worker's extra state, given all threads' frames and whether stacks are requested."""
+Details = Callable[[dict[int, FrameType], bytes | None], dict[str, Any]]
+"""Returns a worker's extra state, given all threads' frames and the request's `about`."""
 
 
 def install(runtime: CoreWorker, details: Details | None = None) -> None:
@@ -64,7 +64,7 @@ def state_of(runtime: CoreWorker, about: bytes | None, details: Details | None) 
     threads.pop(threading.get_ident(), None)
     state: dict[str, Any] = {"pid": os.getpid()}
     if details is not None:
-        state.update(details(threads, about is not None))
+        state.update(details(threads, about))
     with runtime.lock:
         state["held"] = debug_state.waiting_rows(runtime.session, ROWS_MAX)
         state["unsent"] = debug_state.unsent_call_rows(runtime.session, ROWS_MAX)

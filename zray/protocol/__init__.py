@@ -48,4 +48,5 @@ No module of this package opens a socket, reads a clock or draws a random number
     transfer_messages.py  The messages of the chunked object transfer.
     units.py              Resource amounts as fixed-point integers.
     version.py            The releases of zray, and the protocol version in use.
+    why_steps.py          The text of the steps of `why`.
 """

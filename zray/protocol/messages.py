@@ -37,6 +37,7 @@ from .rows import (
     ActorStart,
     ActorStatus,
     Batch,
+    BlockedCall,
     CallsToKeep,
     ErrorRow,
     FunctionUse,
@@ -809,6 +810,14 @@ class ActorUpgraded(Rpc, tag=74):
     sender = "worker"
     actor: ActorId
     failure: str
+
+
+class CallsBlocked(Rpc, tag=211):
+    """These calls have stalled their actors, so the node looks for a deadlock."""
+
+    sender = "worker"
+    since = 6
+    calls: list[BlockedCall]
 
 
 class ProbeConsumer(Rpc, tag=79):

@@ -1071,6 +1071,22 @@ class Output(PeerMessage, tag=140):
         return _node_of_job(self.job) in receiver
 
 
+class DeadlockWarning(PeerMessage, tag=212):
+    """A warning for a driver of the receiver, or for the job of one of its workers.
+
+    The driver gets it unless an earlier warning had one of the same subjects.
+    """
+
+    since = 6
+    uses_barrier = False
+    caller: ProcessId
+    subjects: list[str]
+    lines: list[str]
+
+    def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
+        return node_of(self.caller) in receiver
+
+
 class CodeRequest(PeerMessage, tag=124):
     """Requests the code of a function that a worker of the sender must run."""
 

@@ -267,6 +267,16 @@ class QueueWait(NamedTuple):
     """In a worker's last row, the number of its actors with shorter waits that have no row."""
 
 
+class BlockedCall(NamedTuple):
+    """An old actor call that waits for objects or for a signal, and holds up its callers."""
+
+    call: ObjectId
+    actor: ActorId
+    name: str
+    callers: Sequence[ProcessId]
+    """Its own callers, and those of the calls that are queued behind it."""
+
+
 class Waiter(NamedTuple):
     """A running actor call on the path of a Probe."""
 

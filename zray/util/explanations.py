@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from zray.protocol.why_steps import lines_of
+
 DEADLOCK = "DEADLOCK"
 
 
@@ -36,15 +38,7 @@ class Why:
         return last
 
     def __str__(self) -> str:
-        lines: list[str] = []
-        for step in self.steps:
-            indent = "  " * step["depth"]
-            arrow = "→" if step["depth"] else ""
-            parts = (arrow, step.get("kind"), step.get("name"), step["id"], step["state"])
-            lines.append(indent + " ".join(part for part in parts if part))
-            lines.append(f"{indent}    {step['text']}")
-            lines.extend(f"{indent}      {line}" for line in step.get("stack", ()))
-        return "\n".join(lines)
+        return "\n".join(lines_of(self.steps))
 
     def __repr__(self) -> str:
         return f"Why({len(self.steps)} steps)"

@@ -225,5 +225,5 @@ def test_a_worker_reports_its_longest_waits_and_counts_the_others(serial, monkey
     waits = [QueueWait("id", "", "C", "", "m", 1, "call", seconds) for seconds in (2, 5, 1, 4, 3)]
     monkeypatch.setattr(stack_dump, "queue_waits", lambda _actors, _now: waits)
     monkeypatch.setattr(serial.context, "runtime", Mock())
-    rows = stack_dump.WorkerInspector(serial.context, serial.actors).details({}, False)
+    rows = stack_dump.WorkerInspector(serial.context, serial.actors).details({}, None)
     assert [(row.stalled_s, row.unlisted) for row in rows["queue_waits"]] == [(5, 0), (4, 3)]

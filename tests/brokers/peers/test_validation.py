@@ -113,6 +113,7 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.ProbeConsumer: [_process(OURS), 5, _process(THEIRS)],
     peer_messages.JobEnded: [_job(THEIRS)],
     peer_messages.Output: [_job(OURS), [["worker 7", False, "text"]]],
+    peer_messages.DeadlockWarning: [_process(OURS), ["subject"], ["text"]],
     peer_messages.CodeRequest: [bytes(16), _job(OURS)],
     peer_messages.PinCode: [_job(OURS), [bytes(16)]],
     peer_messages.FindCode: [1, [bytes(16)], 1, True],

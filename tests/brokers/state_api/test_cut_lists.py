@@ -22,6 +22,7 @@ from zray.brokers.state_api import (
 from zray.brokers.state_api.explain import _driver, _waiting_for_arguments, _worker
 from zray.brokers.state_api.scatter_gather import GatherResult
 from zray.brokers.state_api.stalled_actors import QueueWait, stall_problems
+from zray.brokers.state_api.wait_graph import Explanation, WaitTarget
 from zray.brokers.storage.lineage_log import LineageLog
 from zray.brokers.telemetry.events import EventRing
 from zray.errors import RemoteProtocolError, UserError
@@ -96,7 +97,7 @@ def test_why_counts_the_full_nodes_that_it_does_not_ask(node):
 def test_why_explains_the_busiest_shard_and_says_where_it_stops(node, monkeypatch):
     async def explain(_node, target):
         following = target.target_id[:-1] + bytes([target.target_id[-1] + 10])
-        return {"kind": "actor", "state": "WAITS", "text": "", "next": [[OWN, following, b""]]}
+        return Explanation({"state": "WAITS", "text": ""}, [WaitTarget(OWN, following)], [])
 
     rows = [
         {"name": f"keys/{at}", "running_s": at, "actor_id": each.hex()}
@@ -104,7 +105,7 @@ def test_why_explains_the_busiest_shard_and_says_where_it_stops(node, monkeypatc
     ]
     monkeypatch.setattr(cluster_queries, "_identify", AsyncMock(side_effect=UserError("no id")))
     monkeypatch.setattr(cluster_queries, "_shards", AsyncMock(return_value={"rows": rows}))
-    monkeypatch.setattr(cluster_queries, "_explain", explain)
+    monkeypatch.setattr(cluster_queries, "explain_step", explain)
     (reply,) = outcome(cluster_queries._why(node, {"id": "keys"}))
     assert [step["state"] for step in reply["steps"]] == ["WAITS", "WAITS", "CUT"]
     assert reply["steps"][0]["id"] == OBJECTS[2].hex()

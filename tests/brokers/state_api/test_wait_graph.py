@@ -2,7 +2,13 @@
 
 import pytest
 
-from zray.brokers.state_api.wait_graph import ExplainStep, WaitGraphWalk, WaitTarget
+from zray.brokers.state_api.wait_graph import (
+    DeadlockSearch,
+    ExplainStep,
+    Explanation,
+    WaitGraphWalk,
+    WaitTarget,
+)
 
 NODE, OTHER = b"node-one", b"node-two"
 
@@ -77,3 +83,34 @@ def test_a_silent_node_ends_its_branch_with_the_reason(late):
     (row,) = walk.result()
     assert row["state"] == "UNEXPLAINED"
     assert row["text"] == "node one: it has not answered"
+
+
+def search_over(options, steps_max=20):
+    """Return the deadlocked items and the visited ones. "bc d" means b and c, or else d."""
+    search, visited = DeadlockSearch(place(b"a"), steps_max=steps_max), ""
+    while (target := search.next_target()) is not None:
+        visited += (name := target.target_id.decode())
+        edges = [[place(each.encode()) for each in word] for word in options.get(name, "").split()]
+        search.explained(target, Explanation(found(name), [], edges))
+    if search.deadlocked:
+        assert search.result(20)[-1]["state"] == "DEADLOCK"
+    return "".join(sorted(each.target_id.decode() for each in search.deadlocked)), visited
+
+
+@pytest.mark.parametrize(
+    ("options", "deadlocked", "visited"),
+    [
+        ({"a": "bcd", "c": "a"}, "ac", "abc"),
+        ({"a": "b c d", "b": "a"}, "", "abc"),
+        ({"a": "b c", "b": "a", "c": "b"}, "abc", "abc"),
+        ({"a": "b", "b": "c", "c": "b"}, "abc", "abc"),
+        ({"a": "b c", "b": "b"}, "", "abc"),
+        ({"a": "bc", "b": "d", "c": "d"}, "", "abdc"),
+    ],
+)
+def test_a_deadlock_needs_a_stuck_item_in_every_option(options, deadlocked, visited):
+    assert search_over(options) == (deadlocked, visited)
+
+
+def test_the_items_beyond_the_step_limit_can_go_on():
+    assert search_over({"a": "b c", "b": "a", "c": "a"}, steps_max=2) == ("", "ab")
