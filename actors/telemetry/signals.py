@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import gc
 import queue
 import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -99,7 +98,7 @@ class SignalWait:
         tasks -= {task for each in siblings for task in _tasks_of(each)}
         frames += (frame for task in tasks for frame in frames_of(task))
         # A loop calls the methods of protocols by names that the user's code does not have.
-        handles = reachable(map(vars, loops))
+        handles = reachable(each for loop in loops for each in namespace_of(loop).values())
         frames = [each for each in frames if package_of(each) != "zray"]
         return id(self.primitive) in handles | _Reach([*tasks, *callbacks], frames).objects
 
@@ -133,7 +132,7 @@ class _Reach:
         if issubclass(kind, asyncio.Future):
             return [callback for callback, _context in value._callbacks or ()]
         if issubclass(kind, threading.Thread | concurrent.futures.Future):
-            return gc.get_referents(value)
+            return namespace_of(value).values()
         cls = value if issubclass(kind, type) else kind
         if not is_users_module(value.__name__ if kind is ModuleType else str(cls.__module__)):
             return data_in(value)
