@@ -39,6 +39,7 @@ from zray.store.started_calls import StartedCallsWriter
 from . import current_task
 from .actor_call import ActorCall, attach_arguments, deliveries_of
 from .lifecycle.actor_executor import ActorExecutor
+from .lifecycle.planned_stop import PlannedStop
 from .lifecycle.upgrade import with_new_executor
 from .methods import exit_requests
 from .methods.instance import Instance
@@ -122,6 +123,7 @@ class WorkerLoop(Worker):
                 messages.Exit: self._on_exit,
                 messages.OwnerEnded: self._on_owner_ended,
                 messages.EndActor: self._on_end_actor,
+                messages.Quiesce: PlannedStop(self.actors).on_quiesce,
                 messages.ReleaseActor: lambda message: self.actors.release(message.actor),
                 messages.EventsRequest: lambda message: context.events.send(message.request),
             }

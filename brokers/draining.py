@@ -9,8 +9,11 @@ journal or an object drain at the same time, the one with the lower id leaves fi
 The node stops once nothing would be lost, and its successor takes over. If the timeout comes first,
 the node resumes normal operation, or with `force` stops anyway.
 
-SIGTERM begins a forced drain. That one waits only briefly for drivers and actors, because those
-that have not moved by then never will, and it does not wait at all if no other node stays.
+An actor moves after its running calls (actor_manager/planned_stops.py), or else shortly before the
+timeout. A forced drain then also holds the calls of the actors that cannot move.
+
+SIGTERM begins a forced drain. That one waits only briefly for drivers and for actors that do not
+begin to move, and it waits only for running calls if no other node stays.
 SIGTERM may mean only a restart, so a voter keeps its vote.
 """
 
@@ -24,6 +27,7 @@ from typing import TYPE_CHECKING
 from zray.net.peer_router import Sender
 from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, node_of
+from zray.protocol.limits import UPGRADE_DRAIN_S
 
 from .processes.loop import SWEEP_S
 
@@ -36,7 +40,9 @@ _log = logging.getLogger(__name__)
 ANNOUNCE_S = 0.5
 """The interval at which the remaining blockers are announced to the other nodes."""
 MOVE_ACTORS_S = 2.0
-"""The time that actors get to move after SIGTERM."""
+"""The time that actors get to move after SIGTERM, or after their running calls."""
+_RESERVE_S = 5.0
+"""The end of a drain, at most a third of it, in which actors move despite their running calls."""
 _STOPPED_MAX = knobs.counts(256)
 """The nodes whose requested stop is remembered. `status` may call an older stop a loss."""
 
@@ -50,7 +56,9 @@ class Draining:
         self._node, self._loop, self._processes = node.node_id, node.loop, node.processes
         self._scheduler, self._actor_manager = node.scheduler, node.actor_manager
         self._objects = cluster.remote_objects
+        self._stops = node.planned_stops
         self._begun_at = 0.0
+        self._calls_deadline = 0.0
         self._deadline: float | None = None
         self._force = False
         self._sigterm_timeout_s = 0.0
@@ -80,6 +88,11 @@ class Draining:
     def is_terminating(self) -> bool:
         return bool(self._sigterm_timeout_s)
 
+    @property
+    def _calls_s(self) -> float:
+        """The time that the running calls have left."""
+        return max(0.0, self._calls_deadline - self._loop.now)
+
     # -- this node -------------------------------------------------------------------------------
 
     def on_sigterm(self, timeout_s: float) -> None:
@@ -101,6 +114,7 @@ class Draining:
             timeout_s, force, self._is_final = self._sigterm_timeout_s, True, True
         _log.info(f"this node is leaving, in {timeout_s:g} s at the latest")
         self._begun_at, self._deadline = self._loop.now, self._loop.now + timeout_s
+        self._calls_deadline = self._deadline - min(timeout_s / 3, _RESERVE_S)
         self._force = force
         self._scheduler.remote_grants.set_draining(draining=True)
         self._cluster.actor_failover.set_draining(draining=True)
@@ -123,14 +137,17 @@ class Draining:
         loop = self._loop
         self._scheduler.remote_grants.revoke_all()
         self._move_actors()
+        left_s = self._deadline - loop.now
+        if self._force and not self._calls_s:
+            self._stops.quiesce_node(left_s)
         blockers = self.blockers()
         # The node with the other copy of a journal may have begun to drain at the same moment.
         is_early = loop.now < min(self._begun_at + ANNOUNCE_S, self._deadline)
         if not blockers and not (is_early and self._cluster.journal_copies.other_copies()):
-            loop.stop("drained", is_requested=True)
+            self._stops.stop_node("drained", min(left_s, UPGRADE_DRAIN_S))
         elif loop.now >= self._deadline or (self._is_final and self._is_futile()):
             if self._force:
-                loop.stop(f"drained by force, with {'; '.join(blockers)}", is_requested=True)
+                self._stops.stop_node(f"drained by force, with {'; '.join(blockers)}", left_s)
             else:
                 self._cancel()
         elif loop.now - self._announced_at >= ANNOUNCE_S or self._announced is None:
@@ -141,13 +158,13 @@ class Draining:
         """Return whether a longer wait would save nothing."""
         if all(each.node in self.others for each in self._members.nodes):
             return True
-        is_late = self._loop.now >= self._begun_at + MOVE_ACTORS_S
+        is_late = self._loop.now >= max(self._begun_at, self._stops.last_move_at) + MOVE_ACTORS_S
         return is_late and not any(count for _description, count in self._in_transit())
 
     def _move_actors(self) -> None:
         for worker in list(self._actor_manager.by_worker):
             if node_of(worker) == self._node:
-                self._actor_manager.migrate(worker)
+                self._stops.migrate(worker, self._calls_s)
 
     def blockers(self) -> list[str]:
         """Describe and count everything that would be lost if this node stopped now."""
@@ -172,6 +189,7 @@ class Draining:
     def _in_transit(self) -> Iterator[tuple[str, int]]:
         leases = self._scheduler.remote_grants.leases.values()
         yield "workers leased to other nodes", sum(not lease.for_actor for lease in leases)
+        yield "workers whose actors finish their calls", len(self._stops.moving_from(self._node))
         yield "unanswered calls of exited programs", self._cluster.node.handovers.kept.count
         yield "objects on their way to their owner node", self._objects.stored_for_others
         yield "objects on their way to its successor", self._objects.at_risk
@@ -188,7 +206,7 @@ class Draining:
     def _announce(self, blockers: list[str] | None) -> None:
         self._announced, self._announced_at = blockers, self._loop.now
         for member in list(self._members):
-            self._members.send(member, peer_messages.Leaving(blockers))
+            self._members.send(member, peer_messages.Leaving(blockers, self._calls_s))
 
     def announce_stop(self) -> None:
         """Tell the other nodes that the coming end of this node is no failure."""
@@ -207,13 +225,13 @@ class Draining:
         if message.waits_for is None:
             self.others.pop(node, None)
             self._objects.drain_cancelled(node)
+            self._stops.drain_cancelled(node)
         else:
             self.others[node] = message.waits_for
             # A node revokes a worker only once, possibly before its actors are able to move.
-            manager = self._actor_manager
-            for worker, actors in list(manager.by_worker.items()):
+            for worker, actors in list(self._actor_manager.by_worker.items()):
                 if node_of(worker) == node and actors:
-                    manager.migrate(worker)
+                    self._stops.migrate(worker, message.calls_s)
 
     def on_stopping(self, sender: Sender, _message: peer_messages.Stopping) -> None:
         """Record a requested stop. The GCS's notice of the departure may have overtaken it."""

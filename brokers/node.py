@@ -68,6 +68,7 @@ from zray.protocol.limits import (
 from zray.protocol.roles import Role
 
 from .actor_manager.manager import ActorManager
+from .actor_manager.planned_stops import PlannedStops
 from .actor_manager.termination import ActorTerminations
 from .code.holders import CodeHolders
 from .failover import object_recovery
@@ -239,6 +240,7 @@ class Node:
             ),
         )
         self.actor_terminations = ActorTerminations(self.actor_manager)
+        self.planned_stops = PlannedStops(self)
         self.fate_sharing = FateSharing(self)
         self.handovers = Handovers(self)
         self.placement_groups = PlacementGroupManager(self)

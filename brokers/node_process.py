@@ -35,7 +35,7 @@ from zray.protocol import knobs, messages
 from zray.protocol.autoscaling import LAUNCH_LABEL
 from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id
-from zray.protocol.limits import LINEAGE_BYTES_MAX, SIGTERM_DRAIN_S
+from zray.protocol.limits import LINEAGE_BYTES_MAX, SIGTERM_DRAIN_S, UPGRADE_DRAIN_S
 from zray.protocol.roles import Role
 from zray.protocol.sizes import truncated
 from zray.protocol.units import STORE
@@ -411,11 +411,15 @@ def _last_line(directory: str) -> str:
 
 def _on_signal(node: Node, number: int) -> None:
     node.will_restart = False
+    reason = f"signal {signal.Signals(number).name}"
+    drain_s = (node.settings.get("cluster") or {}).get("drain_s", SIGTERM_DRAIN_S)
+    is_planned = number == signal.SIGTERM and drain_s and node.role is Role.NODE
     # A drain would save nothing if the GCS stops with this node.
-    if number == signal.SIGTERM and node.cluster and not node.cluster.gcs_service.is_indispensable:
-        drain_s = node.settings["cluster"].get("drain_s", SIGTERM_DRAIN_S)
-        if drain_s and node.role is Role.NODE:
-            node.cluster.draining.on_sigterm(drain_s)
-            return
-    node.loop.stop(f"signal {signal.Signals(number).name}", is_requested=True)
-    node.loop.wakeup.set()
+    if is_planned and node.cluster and not node.cluster.gcs_service.is_indispensable:
+        node.cluster.draining.on_sigterm(drain_s)
+    elif is_planned and not node.embedded:
+        timeout_s = min(drain_s, UPGRADE_DRAIN_S)
+        node.loop.call_from_thread(partial(node.planned_stops.stop_node, reason, timeout_s))
+    else:
+        node.loop.stop(reason, is_requested=True)
+        node.loop.wakeup.set()

@@ -1,6 +1,9 @@
 """Loads, saves and evicts the instances of a shard's keys.
 
 An instance is pickled after each of its turns, so evicting an idle one loses nothing.
+
+A timer from a start hook is not stored, because each activation sets it again. While such a timer
+is pending, a row marks its key, and every new incarnation of the shard activates the marked keys.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
-from zray.protocol import knobs
+from zray.protocol import knobs, version
 from zray.serialization.instance_state import EncodedState
 from zray.serialization.routing_keys import unpack_key
 from zray.serialization.start_hook import run_start_hook
@@ -20,13 +23,13 @@ from zray.serialization.start_hook import run_start_hook
 from ..methods.consumers import Work
 from ..methods.dispatcher import Dispatcher
 from ..methods.unfinished_work import unfinished_tasks
-from .database import GENERATORS, state_in, state_row
+from .database import GENERATORS, HOOK_TIMER, state_in, state_row
 from .fibers import Fibers
 from .key_random import KeyRandom
 from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .timers import KeyTimer, KeyTimers
-from .turn import ActiveKey, Turn
+from .turn import REACTIVATE, ActiveKey, Turn
 
 if TYPE_CHECKING:
     from .stored_refs import Ref
@@ -112,6 +115,10 @@ class Activations:
     def exists(self, key: ActiveKey) -> bool:
         return key.state is not None or self._store.read(key.slot) is not None
 
+    def reactivate_all(self) -> None:
+        for _slot, packed in [*self._store.scan(HOOK_TIMER)]:
+            self._timers.request(packed, REACTIVATE, packed)
+
     # -- In a turn -------------------------------------------------------------------------------
 
     @calls_user_code
@@ -141,6 +148,25 @@ class Activations:
             self._random.load(turn)
         self.on_loaded(turn)
         return key.value
+
+    def reactivate(self, turn: Turn) -> None:
+        """Activate a marked key, unless it has ended since the request."""
+        if self._store.read(HOOK_TIMER + turn.key.slot) is not None and self.exists(turn.key):
+            self.activate(turn)
+        self.record_hook_timers(turn)
+
+    def record_hook_timers(self, turn: Turn) -> None:
+        """Mark a turn's key if a timer from its start hook is pending, or else unmark it."""
+        key, live = turn.key, self._session.timers
+        ticks = [each.number for each in turn.members if each.client == self._session.process]
+        key.hook_timers = [
+            number
+            for number in key.hook_timers
+            if (timer := live.get(number)) and (timer.period_s or timer.tick not in ticks)
+        ]
+        row, mark = HOOK_TIMER + key.slot, key.packed if key.hook_timers else None
+        if self._store.read(row) != mark and (mark is None or version.in_use() >= 6):
+            self._store.put(row, mark)
 
     def on_loaded(self, turn: Turn) -> None:
         """Prepare a turn whose key is in memory, just before its method runs."""

@@ -22,6 +22,8 @@ In format 2, the first byte of a row's key gives its kind:
     s  the key of a state's row follows; the value lists digests of subscriptions (release 0.3)
     g  a format number, which is 1, and the key of a state's row follow; the value is the state of
        its random generators (actors/recovery/rng_state.py)
+    w  a format number, which is 1, and the key of a state's row follow; the value is a packed key
+       whose start hook has set a timer (activations.py; from cluster version 6)
     #  nothing follows; the value is the format number
 
 Each value starts with a CRC-32 of the row, and the generation that wrote it. Format 1 has neither.
@@ -55,6 +57,7 @@ TIMER, DUE, REFERENCES, RESULT = b"u", b"t", b"r", b"v"
 HOLE, OPEN_CALL, ATTEMPT = b"q", b"o", b"a"
 SUBSCRIPTIONS, SUBSCRIPTION_DIGESTS = b"p", b"s"
 GENERATORS = b"g1"
+HOOK_TIMER = b"w1"
 _FORMAT = b"2"
 _CHECKSUM_BYTES, ROW_HEADER_BYTES = 4, 10
 _KEY_BYTES_MAX = knobs.tunes(400)

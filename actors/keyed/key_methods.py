@@ -37,7 +37,7 @@ from .activations import Activations
 from .fibers import Fibers
 from .shard_store import ShardStore
 from .timers import END, FIRE, KeyTimers
-from .turn import RESTARTS, UNLOAD, Turn
+from .turn import REACTIVATE, RESTARTS, UNLOAD, Turn
 from .turn_hooks import TurnHooks
 
 _DECISIONS = "wanted messages"
@@ -153,6 +153,7 @@ class KeyMethods(Instance):
             CALL_BY_NAME: lambda _key, method, /, *args, **named: self._invoke(method, args, named),
             FIRE: lambda *args: timers.fire(self._turn, activate, *args),
             END: lambda *args: timers.end(self._turn, activate, *args),
+            REACTIVATE: lambda _key: self._activations.reactivate(self._turn),
             DELETE_KEY: self._delete,
             KILL_KEY: self._kill,
             UNLOAD: lambda: self._kill(False),

@@ -1,4 +1,4 @@
-"""Holds back the calls of keys during a change of code, and during the search for a poison call.
+"""Holds the calls of keys for a change of code, a planned stop, or the search for a poison call.
 
 This is the I/O layer of drain.py and suspects.py.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterator
+from itertools import chain
 
 from zray.protocol.limits import UPGRADE_DRAIN_S
 
@@ -16,7 +17,7 @@ from ..execution_context import ExecutionContext
 from ..methods.batches import members_of
 from ..methods.consumers import Work
 from ..methods.instance import Instance
-from ..methods.mailbox import CallId
+from ..methods.mailbox import CallId, Hold
 from ..methods.unfinished_work import OPEN_ENDED_S, POLL_S, warn_of_cancelled
 from ..recovery.recorded_clocks import monotonic as _now
 from .activations import Activations
@@ -47,7 +48,6 @@ class Pauses:
         self._context, self._instance, self._store = context, instance, store
         self._hub, self._queue, self._open_calls = hub, queue, open_calls
         self._activations, self._change_code = activations, change_code
-        self._paused: dict[ActiveKey, None] = {}
         self._upgrades: list[ActorCall] = []
         self.drain: Drain | None = None
         """Set while the code is to change, for an upgrade or after an edit."""
@@ -63,34 +63,35 @@ class Pauses:
         call = key.local[0].call if key.local else key.mailbox.inbox[0]
         held = self.suspects.held
         is_held = any((each.client, each.number) in held for each in members_of(call))
-        if is_paused := is_held or self._awaits_new_code(key):
-            self._paused[key] = None
-        return is_paused
+        return is_held or self._awaits_new_code(key)
 
-    def _resume(self) -> None:
-        for key in self._paused:
-            self._queue.make_ready(key)
-        self._paused.clear()
+    def is_held(self, key: ActiveKey, hold: Hold) -> bool:
+        """Return whether a planned stop holds a key's local call. Its mailbox holds the others."""
+        calls = chain([key.local[0].call], reversed(key.mailbox.inbox))
+        return not (_must_run(key) or hold.first_admitted(calls, has_groups=False))
+
+    def resume(self) -> None:
+        for key in self._queue.keys.values():
+            if key.turn is None and (key.local or key.mailbox.inbox):
+                self._queue.make_ready(key)
         self._queue.run_soon()
 
     # -- Suspects --------------------------------------------------------------------------------
 
     def _release_suspects(self) -> None:
         self.suspects.release(time.time())
-        self._resume()
+        self.resume()
 
     def _on_suspect_finished(self, identity: CallId) -> None:
         was_holding = bool(self.suspects.held)
         self.suspects.on_finished(identity, time.time())
         if was_holding and not self.suspects.held:
-            self._resume()
+            self.resume()
 
     # -- Changes of code -------------------------------------------------------------------------
 
     def _awaits_new_code(self, key: ActiveKey) -> bool:
-        if self.drain is None or not self.drain.is_paused:
-            return False
-        if any(each.is_open or each.call.method == UNLOAD for each in key.local):
+        if self.drain is None or not self.drain.is_paused or _must_run(key):
             return False
         # A running turn may need an awaited call and those ahead of it, or wait for a task that
         # makes a call. But after an edit, the tasks are those of the new program.
@@ -122,7 +123,7 @@ class Pauses:
             if was_paused and step is Step.GO_ON:
                 text = f"goes on with its old code for now: {self.describe_open_calls()}"
                 print(f"zray: {self._instance.description} {text}", file=sys.stderr)
-                self._resume()
+                self.resume()
             return
         idle = [key for key in self._queue.keys.values() if key.turn is None]
         started = [key for key in idle if self._activations.needs_last_turn(key)]
@@ -133,7 +134,9 @@ class Pauses:
             return
         self._change_code(self._upgrades.pop(0) if self._upgrades else None)
         self._begin_drain()
-        self._resume()
+        if not self._instance.ended:  # The keys have left memory for a change that has failed.
+            self._activations.reactivate_all()
+        self.resume()
 
     def _tasks(self, *, with_open_ended: bool) -> Iterator[Work]:
         """Yield the unfinished tasks of the idle keys."""
@@ -155,3 +158,7 @@ class Pauses:
             f"the old code must finish the call of {self._store.label(keys[0])}"
             f"{others}, which has called another actor with a journal"
         )
+
+
+def _must_run(key: ActiveKey) -> bool:
+    return any(each.is_open or each.call.method == UNLOAD for each in key.local)

@@ -35,6 +35,10 @@ class RunningTurn(RunningCall):
         return self._turn.key.value
 
     @property
+    def is_finished(self) -> bool:
+        return self._turn.is_finished
+
+    @property
     def suspension(self) -> Suspension | None:
         fiber = self._turn.fiber
         frame = None if fiber is None or self._turn is self._fibers.turn else fiber.gr_frame

@@ -132,6 +132,7 @@ class ShardExecutor:
         self.timers.start()
         for each in self.open_calls.interrupted():
             self._add_interrupted(each)
+        activations.reactivate_all()
         store.executor = self
         store.subscriptions = KeySubscriptions(
             context, instance, store, queue, fibers, calls, parts.commits
@@ -275,6 +276,13 @@ class ShardExecutor:
 
     def has_run(self, call: ActorCall, /) -> bool:
         return self.parts.executor.has_run(call)
+
+    def is_idle(self, instance: Instance, /) -> bool:
+        is_busy = self.queue.turns or self.commits.is_dirty
+        return not is_busy and self.parts.executor.is_idle(instance)
+
+    def resume(self, _instance: Instance, /) -> None:
+        self.pauses.resume()
 
     def quiesce(self, instance: Instance, timeout_s: float, /) -> bool:
         """Check the result of the pause that precedes the barrier's call (pauses.py)."""
@@ -422,6 +430,8 @@ class ShardExecutor:
             return
         taken: ActorCall | Skip | None
         if key.local:
+            if (hold := self.dispatcher.callers.hold) is not None and pauses.is_held(key, hold):
+                return
             local = key.local.pop(0)
             taken = local.call
         else:

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 UNLOAD = "__zray_unload__"
 """The method of a turn that only ends an activation."""
+REACTIVATE = "__zray_reactivate__"
+"""The method of a turn that only runs a key's start hook, for its timers."""
 RESTARTS = ("", "")
 """The end of an activation that is no end of its key, so no watch learns of it."""
 

@@ -46,7 +46,7 @@ from .open_calls import OpenCalls, open_row
 from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .timers import END, FIRE, KeyTimers
-from .turn import RESTARTS, Activation, Turn, current_activation
+from .turn import REACTIVATE, RESTARTS, Activation, Turn, current_activation
 from .turn_hooks import TurnHooks
 
 if TYPE_CHECKING:
@@ -348,6 +348,8 @@ class TurnRunner:
             self._activations.save(key, encoded)
             self._random.save(turn)
             if turn.end is None:
+                if key.hook_timers:
+                    self._activations.record_hook_timers(turn)
                 return
         else:
             self.undo(turn)
@@ -358,6 +360,7 @@ class TurnRunner:
             self._activations.delete(key)
         self._activations.unload(key)
         if turn.end is not None and turn.end != RESTARTS:
+            self._activations.record_hook_timers(turn)
             self._notify_watches(key.packed, *turn.end)
 
     def undo(self, turn: Turn) -> None:
@@ -402,7 +405,7 @@ class TurnRunner:
     def _report_errors(self, turn: Turn) -> None:
         for _client, _number, result, _special in turn.replies[:1]:
             if result[0] == outcome.ERROR:
-                is_timer = turn.target.name in (FIRE, END)
+                is_timer = turn.target.name in (FIRE, END, REACTIVATE)
                 what = (
                     "will try its timer again"
                     if is_timer

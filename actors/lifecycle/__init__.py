@@ -6,6 +6,7 @@ Files:
     actor_executor.py      creates and ends actors, and chooses where their methods run
     dead_callers.py        drops what is kept for callers that are gone for good
     upgrade.py             the worker's side of zray.upgrade() and of other reloads
+    planned_stop.py        holds the queued calls before a move or the node's stop
     init_rerun.py          runs __init__ again without a change of the state
     state_transfer.py      the checkpoint with which an actor without a journal moves
 """

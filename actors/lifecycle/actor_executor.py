@@ -353,6 +353,12 @@ class ActorExecutor:
                 instance.busy = False
         self.dispatcher.dispatch(instance, self.span)  # Calls or a kill may have found it busy.
 
+    def commit(self, instance: Instance) -> None:
+        """Commit the calls that would share a checkpoint with a held one. A shard does that."""
+        recovery = recovery_of(instance)
+        if recovery is not None and recovery.commits.is_dirty and self.shard is None:
+            self.between_calls(instance, recovery.parts.checkpointer.commit)
+
     def _close_loop(self, instance: Instance) -> None:
         if instance.loop is not None:
             with self.calls.entered(instance.running), suppress(SystemExit):

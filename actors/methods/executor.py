@@ -59,6 +59,11 @@ class RunningCall:
         return self.instance.value
 
     @property
+    def is_finished(self) -> bool:
+        """Whether the call has ended since this report. It takes no lock."""
+        return not any(self.call in each.running for each in self.instance.mailbox.groups.values())
+
+    @property
     def suspension(self) -> Suspension | None:
         return None
 
@@ -110,6 +115,13 @@ class Executor(Protocol):
     def has_run(self, call: ActorCall, /) -> bool:
         """Return whether a queued call repeats one whose outcome is stored."""
         ...
+
+    def is_idle(self, instance: Instance, /) -> bool:
+        """Return whether no call runs, and no reply waits for a commit or for a replica."""
+        ...
+
+    def resume(self, instance: Instance, /) -> None:
+        """Start the calls that a Hold no longer holds (the thread that dequeues work)."""
 
     def quiesce(self, instance: Instance, timeout_s: float, /) -> bool:
         """Let the running calls finish, from a call that is the mailbox's barrier.

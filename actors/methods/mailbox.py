@@ -16,6 +16,8 @@ A call passes three stages::
 - Barriers. The upgrade of a concurrent actor must run alone. Later calls are held until the
   barrier is lifted. Only the actor's own process may pass it, while a call ahead of it is
   unfinished, because that call may be waiting for them.
+- Holds. During a planned stop, only the calls that the Hold admits may start. They overtake the
+  other calls of a concurrent actor. A serial actor first runs the calls ahead of them.
 
 The mailbox has no thread, loop, lock or clock. Its I/O layer is dispatcher.py.
 """
@@ -94,6 +96,14 @@ class MethodPolicy(Protocol):
     batch_wait_s: float
 
 
+class Hold(Protocol):
+    """Selects the calls that may start during a planned stop (lifecycle/planned_stop.py)."""
+
+    def first_admitted(
+        self, calls: Iterable[ActorCall], *, has_groups: bool
+    ) -> ActorCall | None: ...
+
+
 class Stamps:
     """Orders the conflated values that several publishers send to one actor (last writer wins)."""
 
@@ -137,6 +147,7 @@ class Callers:
     ) -> None:
         self.node, self.unanswered = node, unanswered
         self.process = process
+        self.hold: Hold | None = None
         self.early_cancels: OrderedDict[CallId, float] = OrderedDict()
         """The arrival times of the cancellations that may have overtaken their calls or tasks."""
         self.stamps: defaultdict[bytes, Stamps] = defaultdict(Stamps)
@@ -262,6 +273,8 @@ class Mailbox:
         callers = self._callers
         while True:
             has_room = group is not None and len(group.running) < group.limit
+            if (hold := callers.hold) is not None and has_room and group is not None:
+                has_room = self._passes(hold, group)
             if has_room and group is not None and group.waiting:
                 return self._start_waiting(group, now)
             if not self.inbox or (self.is_serial and not has_room):
@@ -305,7 +318,7 @@ class Mailbox:
         """
         running, inbox, callers = self.default.running, self.inbox, self._callers
         running.clear()
-        if inbox and self.policy_of is None:
+        if inbox and self.policy_of is None and callers.hold is None:
             call = inbox[0]
             client, number = call.client, call.number
             is_plain = call.oldest is None and not (
@@ -447,7 +460,19 @@ class Mailbox:
     def _is_running(self, call: ActorCall) -> bool:
         return any(call in group.running for group in self.groups.values())
 
-    # -- Barriers --------------------------------------------------------------------------------
+    # -- Holds and barriers ----------------------------------------------------------------------
+
+    def _passes(self, hold: Hold, group: Group) -> bool:
+        """Return whether a group may start its next call, after moving an admitted one forward."""
+        if self.is_serial:  # An admitted call has usually arrived last.
+            calls = reversed(self.inbox)
+            return bool(group.waiting or hold.first_admitted(calls, has_groups=False))
+        if len(self.inbox) > self._batch_len:
+            return False  # One search follows the admission of all arrived calls.
+        call = hold.first_admitted(group.waiting, has_groups=len(self.groups) > 1)
+        if call is not None:
+            group.waiting.move_to_end(call, last=False)
+        return call is not None
 
     def _raise_barrier(self, call: ActorCall) -> Skip:
         self.barrier = Barrier(call, self._admitted)

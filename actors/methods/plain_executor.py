@@ -70,6 +70,13 @@ class PlainExecutor:
     def has_run(self, _call: ActorCall, /) -> bool:
         return False
 
+    def is_idle(self, instance: Instance, /) -> bool:
+        return not (instance.busy or instance.running_calls())
+
+    def resume(self, instance: Instance, /) -> None:
+        if not instance.ended and (instance.mailbox.inbox or instance.mailbox.admitted_count):
+            self._context.queue.items.append(instance)
+
     def quiesce(self, instance: Instance, timeout_s: float, /) -> bool:
         if not instance.mailbox.is_serial:
             Quiescence(self._context, instance, timeout_s).await_calls()

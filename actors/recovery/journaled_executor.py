@@ -55,6 +55,7 @@ class JournaledExecutor(PlainExecutor):
         super().__init__(context)
         self._instance = instance
         self._commits = parts.commits
+        self._output_commit = parts.output_commit
         self._log = log = parts.log
         self._interactions = log.interactions
         self._pins = log.pins
@@ -267,6 +268,10 @@ class JournaledExecutor(PlainExecutor):
 
     def has_run(self, call: ActorCall, /) -> bool:
         return self._deduplicator.has_run(call)
+
+    def is_idle(self, instance: Instance, /) -> bool:
+        awaits_replica = self._output_commit is not None and self._output_commit.waiting
+        return super().is_idle(instance) and not (self._commits.withheld or awaits_replica)
 
     def quiesce(self, instance: Instance, _timeout_s: float, /) -> bool:
         assert instance.recovery is not None

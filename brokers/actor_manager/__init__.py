@@ -19,6 +19,8 @@ Files (P = pure state machine, S = does I/O):
     fencing.py              P  delays restarts until an unreachable worker has surely stopped
     lease_enforcement.py    S  the I/O layer of leases and fencing
     spec_replication.py     P  replicates actor specs to the successor, for failover
+    quiescence.py           P  decides which calls may start while a planned stop waits
+    planned_stops.py        S  lets running calls finish before a move or the node's stop
     shard_balancer.py       P  decides which shard moves to a node that has fewer
     shard_moves.py          S  the I/O layer of that rebalancing
 """

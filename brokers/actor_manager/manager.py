@@ -1131,19 +1131,22 @@ class ActorManager:
         )
         return actor.restarts.restart(end, now)
 
+    def can_migrate(self, worker: ProcessId) -> bool:
+        """Return whether a worker's actors are ALIVE, and can all restart on another node."""
+        actors = (self.actors[each] for each in self.by_worker.get(worker, ()))
+        return worker not in self.restart_reasons and all(
+            actor.restarts_left and actor.state == ALIVE and not self._is_pinned_to_journal(actor)
+            for actor in actors
+        )
+
     def migrate(self, worker: ProcessId) -> bool:
         """Restart the actors of a worker on a draining node, without using up a restart.
 
-        Returns False and moves none of them if any actor has no restarts left, is not ALIVE, or has
-        a journal without a replica.
+        Returns whether the worker is being killed. planned_stops.py has waited for its calls.
         """
-        if worker in self.restart_reasons:
-            return True  # The worker is already being killed.
+        if not self.can_migrate(worker):
+            return worker in self.restart_reasons
         actors = [self.actors[each] for each in sorted(self.by_worker.get(worker, ()))]
-        if any(actor.restarts_left == 0 or actor.state != ALIVE for actor in actors):
-            return False
-        if any(map(self._is_pinned_to_journal, actors)):
-            return False  # That node has the only copy of a journal.
         for actor in actors:
             self._begin_move(actor)
         if actors or worker in self.shared_workers.kinds:
@@ -1153,8 +1156,8 @@ class ActorManager:
 
     def move(self, actor_id: ActorId, node: NodeId) -> bool:
         """Do as migrate() does for an actor with a replica and its own worker, towards `node`."""
-        actor = self.actors[actor_id]
-        if actor.worker is None or actor.shared or self.is_ending(actor_id):
+        actor = self.actors.get(actor_id)
+        if actor is None or actor.worker is None or actor.shared or self.is_ending(actor_id):
             return False
         if actor.restarts_left == 0 or actor.state != ALIVE or not actor.has_replica:
             return False

@@ -105,8 +105,8 @@ class ShardBalancer:
         if shard is not None and shard.incarnation > order.incarnation:
             if node_of(shard.worker) != order.node:
                 self._failed.add((pending.set_name, order.node))
-        elif now - pending.at < _SILENCE_S:
-            return True
+        elif now - pending.at < _SILENCE_S and (shard is None or shard.can_restart):
+            return True  # The owner node of a postponed move reports that the shard cannot restart.
         self._pending = None
         return False
 

@@ -1,16 +1,18 @@
 """Reports this node's movable shards to the coordinator, and moves them on its orders.
 
 A shard is movable if it has survives="node" and the strategy SPREAD. The coordinator is the node
-with the lowest id among those that accept work, and shard_balancer.py makes its decisions.
+with the lowest id among those that accept work, and shard_balancer.py makes its decisions. A move
+is postponed if the shard's running calls do not finish soon.
 """
 
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING
 
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
-from zray.protocol.ids import NodeId, node_of
+from zray.protocol.ids import ActorId, NodeId, node_of
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.peer_messages import MoveShard, ShardPlace, ShardReport, ShardSet
 
@@ -25,6 +27,12 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+_ATTEMPT_S = 3.0
+"""The longest time for which a move holds a shard's calls while it waits for the running ones."""
+_RETRY_S = 10.0
+_RETRY_PER_STALL = 9
+"""A postponed move also waits for this multiple of the time for which it has held the calls."""
+
 
 class ShardMoves:
     """The owner node's and the coordinator's side of the rebalancing of shards."""
@@ -33,6 +41,8 @@ class ShardMoves:
         node = cluster.node
         self._cluster, self._own, self._loop = cluster, node.node_id, node.loop
         self._manager, self._table = node.actor_manager, node.scheduler.spillback.table
+        self._stops = node.planned_stops
+        self._postponed: set[ActorId] = set()
         self._balancer = ShardBalancer()
         self._report_at = 0.0
         cluster.members.on(ShardReport, self._on_report)
@@ -81,7 +91,7 @@ class ShardMoves:
                     actor.worker or b"",
                     is_moving=actor.is_moving,
                     is_settled=actor.state == ALIVE and copies.get(actor.actor) != b"",
-                    can_restart=actor.restarts_left != 0,
+                    can_restart=actor.restarts_left != 0 and actor.actor not in self._postponed,
                 )
             )
         return [*sets.values()]
@@ -108,11 +118,22 @@ class ShardMoves:
         if actor is None or actor.incarnation != order.incarnation or not _is_movable(actor):
             return
         is_current = sender == self._coordinator and not self._is_any_draining
-        if is_current and order.node in self._targets(actor):
-            source = node_of(actor.worker or b"")
-            if self._manager.move(order.actor, order.node):
-                self._report_at = 0.0
-                _log.info(f"{actor.spec.name} moves from node {source.hex()} to {order.node.hex()}")
+        if is_current and actor.worker is not None and order.node in self._targets(actor):
+            finish = partial(self._finish, actor, order.node)
+            self._stops.move(actor.worker, _ATTEMPT_S, finish, partial(self._postpone, actor))
+
+    def _finish(self, actor: Actor, target: NodeId) -> bool:
+        source = node_of(actor.worker or b"")
+        if target not in self._targets(actor) or not self._manager.move(actor.actor, target):
+            return False
+        self._report_at = 0.0
+        _log.info(f"{actor.spec.name} moves from node {source.hex()} to {target.hex()}")
+        return True
+
+    def _postpone(self, actor: Actor, stalled_s: float) -> None:
+        self._postponed.add(actor.actor)
+        retry_at = self._loop.now + _RETRY_S + _RETRY_PER_STALL * stalled_s
+        self._loop.call_at(retry_at, partial(self._postponed.discard, actor.actor))
 
 
 def _is_movable(actor: Actor) -> bool:

@@ -401,7 +401,7 @@ def _gpus(node: Node, actor: manager.Actor) -> tuple[str, ...]:
 
 
 def _move_actors(node: Node, command: scheduling.MoveActors) -> None:
-    node.actor_manager.migrate(command.worker)
+    node.planned_stops.migrate(command.worker)
 
 
 def _release_grant(node: Node, command: manager.ReleaseGrant) -> None:

@@ -589,6 +589,11 @@ def _actor_crashed(node: Node, process: Process, rpc: messages.ActorCrashed) -> 
     node.actor_manager.crashed(process.process_id, rpc)
 
 
+@_handles(messages.QuiesceReply)
+def _quiesce_reply(node: Node, process: Process, rpc: messages.QuiesceReply) -> None:
+    node.planned_stops.on_reply(process.process_id, rpc)
+
+
 @_handles(messages.ActorKilled)
 def _actor_killed(node: Node, process: Process, rpc: messages.ActorKilled) -> None:
     node.actor_manager.kill_confirmed(process.process_id, rpc.actor, rpc.incarnation)
@@ -714,4 +719,4 @@ def _calls_blocked(node: Node, worker: Process, rpc: messages.CallsBlocked) -> N
 
 @_handles(messages.Stop)
 def _stop(node: Node, process: Process, rpc: messages.Stop) -> None:
-    node.loop.stop(f"{process} asked: {rpc.reason}", is_requested=True)
+    node.planned_stops.stop_node(f"{process} asked: {rpc.reason}")

@@ -50,7 +50,7 @@ WORK_MESSAGES = frozenset[type[Message]]((messages.ActorStarted,))
 WORK_RPCS = frozenset[type[Message]](
     (
         *(messages.Finished, messages.Reconstructed),
-        *(messages.StealReply, messages.ActorExit, messages.ActorKilled),
+        *(messages.StealReply, messages.ActorExit, messages.ActorKilled, messages.QuiesceReply),
         *(messages.LoadFailed, messages.ActorLoadFailed, messages.ReloadActor),
         *(messages.ActorCrashed, messages.ActorUpgraded, messages.Blocked, messages.Unblocked),
     )
@@ -68,7 +68,7 @@ _START_ACTOR_KIND = bytes([kind_of(messages.StartActor)])
 _CONTROL_MESSAGES = Decoder(
     (
         *(messages.StealRequest, messages.Superseded),
-        *(messages.EndActor, messages.ReleaseActor, messages.Exit),
+        *(messages.EndActor, messages.ReleaseActor, messages.Exit, messages.Quiesce),
     )
 )
 """The control messages that a requester may send to a granted worker."""
@@ -404,7 +404,10 @@ class SpillbackHandlers:
     def on_control_worker(self, peer: NodeId, message: peer_messages.ControlWorker) -> None:
         if self._scheduler.remote_grants.is_granted_to(peer, message.worker):
             control = _decode_forwarded(_CONTROL_MESSAGES, message.packed)
-            self._node.sender.notify(message.worker, control)
+            if isinstance(control, messages.Quiesce):
+                self._node.planned_stops.forward(message.worker, control)
+            else:
+                self._node.sender.notify(message.worker, control)
 
     def on_cancel_at_worker(self, _peer: NodeId, message: peer_messages.CancelAtWorker) -> None:
         call = (message.client, message.first, message.item)
@@ -456,6 +459,8 @@ class SpillbackHandlers:
             self._node.restart_pins.pin_handover(message)
             self._cluster.actor_subscriptions.watch(self._node.node_id, message.actor)
         kind = type(message)
+        if kind is messages.QuiesceReply and self._node.planned_stops.is_node_quiescing:
+            return False
         if kind in _SHARED_RPCS and self.runs_remote_actor(process.process_id):
             return False  # The requester has no tasks at this worker.
         return kind in WORK_RPCS and self._forward(process, packed) and kind not in _SHARED_RPCS

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from zray.brokers.actor_manager.manager import ActorManager
+from zray.brokers.actor_manager.planned_stops import PlannedStops
 from zray.brokers.actor_manager.spec_replication import SpecReplication
 from zray.brokers.draining import ANNOUNCE_S, Draining
 from zray.brokers.processes.jobs import JOB_VARIABLE
@@ -44,9 +45,11 @@ class World(dict[bytes, Any]):
         self.manager = ActorManager(shared_workers_max=1)
         self.processes = Processes()
         self.scheduler = Scheduler(ResourceSet({"CPU": 10_000}), pool_size=1, node=OWN)
-        self.on = self.on_any_peer = self.call_every = Mock()
+        self.on = self.on_any_peer = self.call_every = self.call_at = self.cancel = Mock()
+        self.stopping = None
         node = Mock(node_id=OWN, loop=self, scheduler=self.scheduler, processes=self.processes)
         node.actor_manager = self.manager
+        node.planned_stops = PlannedStops(node)
         node.handovers.kept.count = 0
         cluster = Mock(node=node, members=self, remote_objects=self)
         cluster.journal_copies.other_copies = lambda: self.copies

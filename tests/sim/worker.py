@@ -250,6 +250,8 @@ class SimWorker(SimRuntime):
             if self.in_user_code:
                 self.crash("exit requested during user code")
             self.exiting = True
+        elif isinstance(message, messages.Quiesce):  # It holds no call, as if its hold had expired.
+            self.call(messages.QuiesceReply(message.round, is_idle=not self.in_user_code))
         elif isinstance(message, messages.OwnerEnded):
             if self.uses_cpu:  # The others hang, until the node kills them.
                 self.crash("its owner has ended")

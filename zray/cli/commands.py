@@ -622,7 +622,7 @@ def stop(
     The command also succeeds if no node is running. The files in the node's directory are kept. If
     programs are connected and the command runs in a terminal, it lists them and requires --force.
     Without --force, it waits up to 20 s until another node has the journals of actors with
-    survives="node".
+    survives="node", and then up to 10 s for the running calls of actors.
     """
     if every and directory is not None:
         raise errors.OptionError("--all and --dir exclude each other", option="dir")

@@ -836,6 +836,23 @@ class ActorKilled(Rpc, tag=66):
     incarnation: Count
 
 
+class QuiesceReply(Rpc, tag=217):
+    """The reply to QUIESCE.
+
+    is_idle means that no call runs, and that all finished calls have committed and replied.
+    has_ahead means that a call from the start of the round still runs. is_waiting means that a
+    running call may be waiting for a result. longest_call_s is the age of the oldest running call.
+    """
+
+    sender = "worker"
+    since = 6
+    round: bytes
+    is_idle: bool
+    has_ahead: bool = False
+    is_waiting: bool = False
+    longest_call_s: Seconds = 0.0
+
+
 class Journaled(Rpc, tag=69):
     """An actor's journal has grown.
 
@@ -948,7 +965,7 @@ class State(Rpc, tag=65):
 
 
 class Stop(Rpc, tag=59):
-    """Stops the node."""
+    """Stops the node, after the running calls of its actors."""
 
     reason: str
 
@@ -1263,6 +1280,34 @@ class EndActor(Control, tag=88):
     actor: ActorId
     incarnation: int
     killed: bool
+
+
+class Admission(IntEnum):
+    """The calls that may start during a planned stop. Each class includes those before it."""
+
+    NONE = 0
+    AWAITED = 1
+    """The calls of the worker itself, and those that a key waits for."""
+    WORKERS = 2
+    """The calls of all tasks and actors."""
+    ALL = 3
+
+
+class Quiesce(Control, tag=216):
+    """Has a worker hold the queued calls of its actors for hold_s, for a planned stop.
+
+    The calls of the class admission may start while a call from the start of the round runs in this
+    worker or, with is_needed, in another one. With hands_over, an idle worker hands its own
+    unanswered calls over before it replies. A hold_s of 0 ends the hold, and gets no reply.
+    """
+
+    receiver = "worker"
+    since = 6
+    round: bytes
+    hold_s: Seconds
+    admission: Admission = Admission.NONE
+    is_needed: bool = False
+    hands_over: bool = False
 
 
 class ReleaseActor(Control, tag=106):

@@ -1233,11 +1233,13 @@ class Drain(PeerMessage, tag=135):
 class Leaving(PeerMessage, tag=136):
     """The sender is draining.
 
-    waits_for describes, in sentences, what still blocks it. null cancels the drain.
+    waits_for describes, in sentences, what still blocks it. null cancels the drain. calls_s is the
+    time that the running calls of its actors have left.
     """
 
     uses_barrier = False
     waits_for: list[str] | None
+    calls_s: Seconds = 0.0
 
 
 class ShardPlace(Row):

@@ -155,7 +155,7 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.FailoverReport: [[OTHER], [[_object(OTHER), True, -1, b"\x80", b""]], True],
     peer_messages.FailoverDone: [[OTHER]],
     peer_messages.Drain: [30, False],
-    peer_messages.Leaving: [["an actor"]],
+    peer_messages.Leaving: [["an actor"], 1.0],
     peer_messages.ShardReport: [
         [["shop", "carts", [OTHER], [[_object(THEIRS), 1, _process(OURS), False, True, True]]]]
     ],

@@ -1,0 +1,138 @@
+"""The worker's side of a planned stop: it holds the queued calls, and reports the running ones.
+
+The node decides which calls may start (brokers/actor_manager/quiescence.py). The I/O thread answers
+while calls run. Only the thread that dequeues work reports an idle worker, because no commit can be
+in progress then. The held calls have not started, so their callers send them again after a move.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from threading import Thread
+
+from zray.client.handover import BRIEF_S, Ending
+from zray.net.retry import start_thread
+from zray.protocol.ids import is_external_process
+from zray.protocol.messages import Admission, Quiesce, QuiesceReply
+
+from ..actor_call import ActorCall
+from ..methods.batches import members_of
+from ..methods.executor import RunningCall
+from .actor_executor import ActorExecutor
+
+_now = time.monotonic
+_RELEASE = Quiesce(b"", hold_s=0.0)
+
+
+class PlannedStop:
+    """The Hold of all mailboxes of one worker."""
+
+    def __init__(self, actors: ActorExecutor) -> None:
+        self._actors = actors
+        self._context = actors.context
+        self._runtime = actors.context.runtime
+        self._request = _RELEASE
+        self._expires_at = 0.0
+        self._ahead: list[RunningCall] = []
+        self._is_step_queued = False
+        self._was_busy = False
+        self._handover: Thread | None = None
+
+    def on_quiesce(self, request: Quiesce) -> None:
+        """Handle QUIESCE (I/O thread)."""
+        self._request = request
+        self._actors.dispatcher.callers.hold = self if request.hold_s else None
+        running = self._running() if request.hold_s else []
+        if request.admission is Admission.NONE:
+            self._ahead = running
+        if request.hold_s:
+            self._expires_at = _now() + request.hold_s
+            self._expire()
+            if running or not self._actors.instances:  # No stop waits for a constructor.
+                self._report(request, running)
+        else:
+            self._handover = None
+        if not self._is_step_queued:
+            self._is_step_queued = True
+            self._context.call_soon(self._step)
+
+    def _expire(self) -> None:
+        if _now() >= self._expires_at:
+            self.on_quiesce(_RELEASE)
+        else:
+            with self._runtime.lock:
+                self._runtime.timers.set_alarm(self._expire, self._expires_at)
+
+    def _running(self) -> list[RunningCall]:
+        instances = [*self._actors.instances.values()]
+        return [call for each in instances for call in each.executor.running(each)]
+
+    def _has_ahead(self) -> bool:
+        return not all(each.is_finished for each in self._ahead)
+
+    def _report(self, request: Quiesce, running: list[RunningCall]) -> None:
+        runtime, now = self._runtime, _now()
+        waits = (
+            runtime.receiver.awaited or runtime.session.callbacks or runtime.session.streams.open
+        )
+        reply = QuiesceReply(
+            request.round,
+            is_idle=not running,
+            has_ahead=self._has_ahead(),
+            is_waiting=any(waits or each.parked_for is not None for each in running),
+            longest_call_s=max([0.0, *(now - (each.started_at or now) for each in running)]),
+        )
+        self._was_busy = True
+        runtime.sender.notify(reply)
+
+    def _step(self) -> None:
+        """Commit the finished calls, start the admitted ones, and report if none runs."""
+        self._is_step_queued = False
+        request, instances = self._request, [*self._actors.instances.values()]
+        for instance in instances:
+            self._actors.commit(instance)
+            if request.admission is not Admission.NONE or not request.hold_s:
+                instance.executor.resume(instance)
+        if not request.hold_s or self._running():
+            return
+        is_idle = all(each.executor.is_idle(each) for each in instances)
+        self._runtime.sender.flush()
+        is_idle = is_idle and self._context.has_sent_all
+        # The callers get one poll to read the last replies, which the restart could overtake.
+        is_idle, self._was_busy = is_idle and not self._was_busy, not is_idle
+        if is_idle and request.hands_over:
+            is_idle = self._hand_over(has_journal=any(each.recovery for each in instances))
+        self._runtime.sender.notify(QuiesceReply(request.round, is_idle))
+
+    def _hand_over(self, *, has_journal: bool) -> bool:
+        """Return whether a node has this worker's calls, whose receivers may be moving too."""
+        if self._handover is None:
+            ending = Ending(wait_s=BRIEF_S, will_repeat=has_journal, keeps_timers=True)
+            self._handover = Thread(
+                target=self._runtime.hand_over, args=(ending,), name="zray-handover", daemon=True
+            )
+            start_thread(self._handover)
+        return not self._handover.is_alive()
+
+    # -- The Hold protocol -----------------------------------------------------------------------
+
+    def first_admitted(self, calls: Iterable[ActorCall], *, has_groups: bool) -> ActorCall | None:
+        admission = self._request.admission
+        if admission is not Admission.NONE and not (self._request.is_needed or self._has_ahead()):
+            admission = Admission.NONE
+        for call in calls if admission is not Admission.NONE or has_groups else ():
+            for each in members_of(call):
+                if self._class_of(each) <= admission or (has_groups and self._is_overtaken(each)):
+                    return call
+        return None
+
+    def _class_of(self, call: ActorCall) -> Admission:
+        if call.client == self._runtime.connection.process or call.target.is_awaited:
+            return Admission.AWAITED
+        return Admission.ALL if is_external_process(call.client) else Admission.WORKERS
+
+    def _is_overtaken(self, call: ActorCall) -> bool:
+        """Return whether a restart would count a call as started, because a later one has."""
+        instance, started = self._actors.instances.get(call.actor), self._context.started_calls
+        return instance is not None and call.number < started.numbers[instance.slots[call.client]]

@@ -1,0 +1,83 @@
+"""Decides which calls the workers of a planned stop may start, until none of their calls runs.
+
+The stop proceeds in *rounds*. A round begins with all queued calls held, and ends when the calls
+that were running then, the calls *ahead*, have finished. One of those may need a held call, through
+any chain of tasks and actors. While a worker waits for a result, the round therefore admits a wider
+class of calls after each pause. A call may also wait for an event that a later call sets, so a long
+round admits all calls. The admitted calls are ahead in the next round, whose pause is as long as
+this round was. Under a steady load, the pause thus grows until the calls fit into it.
+
+The workers are quiescent if all are idle in a round that has admitted nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from zray.protocol.ids import ProcessId
+from zray.protocol.limits import UPGRADE_DRAIN_S
+from zray.protocol.messages import Admission, QuiesceReply
+
+_FIRST_PAUSE_S = 0.1
+_LAST_PAUSE_S = 1.0
+"""No call starts this shortly before the deadline, so an endless call takes no short ones along."""
+
+
+class Quiescence:
+    """The rounds of one planned stop. `round_ids` never repeats an id."""
+
+    def __init__(
+        self,
+        workers: Collection[ProcessId],
+        round_ids: Iterator[bytes],
+        now: float,
+        deadline: float,
+    ) -> None:
+        self.workers = set(workers)
+        self.began_at = now
+        self.deadline = deadline
+        self._round_ids = round_ids
+        self._pause_s = _FIRST_PAUSE_S
+        self._begin_round(now)
+
+    def _begin_round(self, now: float) -> None:
+        self.round = next(self._round_ids)
+        self.admission = Admission.NONE
+        self._round_at = now
+        self._replies: dict[ProcessId, QuiesceReply] = {}
+        self._idle: set[ProcessId] = set()
+
+    def replied(self, worker: ProcessId, reply: QuiesceReply) -> None:
+        if reply.round == self.round and worker in self.workers:
+            self._replies[worker] = reply
+            (self._idle.add if reply.is_idle else self._idle.discard)(worker)
+
+    def set_workers(self, workers: Collection[ProcessId]) -> None:
+        self.workers = set(workers)
+        self._idle &= self.workers
+        self._replies = {each: self._replies[each] for each in self.workers & self._replies.keys()}
+
+    def tick(self, now: float) -> None:
+        replies = self._replies.values()
+        round_s = now - self._round_at
+        if now >= self.deadline - _LAST_PAUSE_S or not any(each.has_ahead for each in replies):
+            if self.admission is not Admission.NONE:
+                self._pause_s = round_s
+                self._begin_round(now)
+        elif round_s >= max(UPGRADE_DRAIN_S, 2 * self._pause_s):
+            self.admission = Admission.ALL
+        elif round_s >= self._pause_s and any(each.is_waiting for each in replies):
+            self.admission = Admission.AWAITED if round_s < 2 * self._pause_s else Admission.WORKERS
+
+    @property
+    def workers_ahead(self) -> set[ProcessId]:
+        """The workers with an unfinished call that is ahead."""
+        return {worker for worker, reply in self._replies.items() if reply.has_ahead}
+
+    @property
+    def longest_call_s(self) -> float:
+        return max((each.longest_call_s for each in self._replies.values()), default=0.0)
+
+    @property
+    def is_quiescent(self) -> bool:
+        return self.admission is Admission.NONE and len(self._idle) == len(self.workers)

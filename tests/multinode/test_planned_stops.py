@@ -1,0 +1,121 @@
+"""A drain and a stop let the running calls of every kind of actor finish."""
+
+import asyncio
+import os
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import zray
+from tests.waiting import wait_until
+from zray.launch.admin_client import AdminClient
+
+pytestmark = pytest.mark.slow
+
+KINDS = {
+    "plain": {},
+    "threaded": {"max_concurrency": 2},
+    "async": {"max_concurrency": 2},
+    "shared": {"isolation": "shared"},
+    "replay": {"recovery": "replay", "survives": "node"},
+    "state": {"recovery": "state", "survives": "node"},
+    "key": {},
+    "async key": {},
+    "group": {},
+}
+
+
+def create(kind, folder):
+    def note(step):
+        with open(folder / kind, "a") as file:
+            print(step, file=file)
+
+    relay = zray.remote(num_cpus=0)(lambda other: zray.get(other.ping.remote()))
+
+    class Sync:
+        def __init__(self, _key=None):
+            pass
+
+        def ping(self):
+            return zray.get_runtime_context().get_node_id()
+
+        def work(self, step, other):
+            note(step)
+            while not (folder / "go").exists():
+                time.sleep(0.02)
+            zray.get([other.ping.remote(), relay.remote(other)])
+            return self.ping()
+
+    class Async(Sync):
+        async def work(self, step, other):
+            note(step)
+            while not (folder / "go").exists():
+                await asyncio.sleep(0.02)
+            await other.ping.remote()
+            await relay.remote(other)
+            return self.ping()
+
+    cls = Async if "async" in kind else Sync
+    options = {"num_cpus": 0, "max_restarts": 1, "resources": {"slot": 0.01}}
+    if "key" in kind:
+        keys = zray.KeyedActors(cls, name=kind, shards=1, survives="node", **options)
+        return keys[0], keys[1]
+    if kind == "shared":
+        del options["resources"]
+    if kind == "group":
+        return zray.ActorGroup(zray.remote(**options)(cls), size=1), None
+    return zray.remote(**options, **KINDS.get(kind, {}))(cls).remote(), None
+
+
+def is_held_or_gone(actor, node_id):
+    ready, _held = zray.wait([actor.ping.remote()], timeout=1)
+    return zray.get(ready) != [node_id]
+
+
+@pytest.mark.parametrize("way", ["drain", "sigterm", "stop"])
+def test_running_calls_finish_and_queued_calls_run_once_elsewhere(cluster, tmp_path, way):
+    cluster.add_node(num_cpus=1)
+    leaving = cluster.add_node(num_cpus=1, resources={"slot": 1})
+    zray.init(cluster.address)
+    actors = {kind: create(kind, tmp_path) for kind in KINDS if kind != "shared"}
+    helper, _none = create("helper", tmp_path)
+    zray.get(helper.ping.remote(), timeout=60)
+    running = {kind: KINDS[kind].get("max_concurrency", 1) for kind in actors}
+    refs = {
+        kind: [actor.work.remote(step, other or helper) for step in range(running[kind] + 1)]
+        for kind, (actor, other) in actors.items()
+    }
+
+    def steps(kind):
+        path = tmp_path / kind
+        return sorted(map(int, path.read_text().split())) if path.exists() else []
+
+    wait_until(lambda: all(len(steps(kind)) == running[kind] for kind in actors), timeout_s=60)
+    staying = cluster.add_node(num_cpus=1, resources={"slot": 1})
+    with AdminClient(leaving.directory) as admin, ThreadPoolExecutor() as threads:
+        if way == "drain":
+            admin.drain(bytes.fromhex(leaving.node_id), 60, force=False)
+        elif way == "stop":
+            threads.submit(admin.stop, "test")
+        else:
+            os.kill(leaving.pid, signal.SIGTERM)
+        wait_until(lambda: is_held_or_gone(helper, leaving.node_id))
+        (tmp_path / "go").touch()
+    for kind, each in refs.items():
+        assert zray.get(each, timeout=60) == [leaving.node_id] * running[kind] + [staying.node_id]
+        assert steps(kind) == [*range(len(each))], kind
+
+
+def test_sigterm_lets_the_calls_of_a_shared_worker_on_the_only_node_finish(cluster, tmp_path):
+    node = cluster.add_node(num_cpus=1)
+    zray.init(cluster.address)
+    (actor, _), (other, _), (probe, _) = (create("shared", tmp_path) for _ in range(3))
+    zray.get([other.ping.remote(), probe.ping.remote()], timeout=60)
+    ref = actor.work.remote(0, other)
+    wait_until((tmp_path / "shared").exists)
+    os.kill(node.pid, signal.SIGTERM)
+    assert is_held_or_gone(probe, node.node_id)
+    (tmp_path / "go").touch()
+    assert zray.get(ref, timeout=60) == node.node_id

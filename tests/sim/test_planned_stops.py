@@ -1,0 +1,208 @@
+"""Moves and stops wait for running calls, and the timers of start hooks outlive them."""
+
+import pytest
+
+import zray
+from tests.sim.programs import ON_SLOT, SLOT, await_note, call, getpid, here, note, sleep
+from tests.sim.scenario import scenario
+from zray import errors
+from zray.protocol.limits import UPGRADE_DRAIN_S
+
+
+class Account:
+    def __init__(self, key=None):
+        self.key = key
+
+    def work(self, step=None, seconds=0.0, other=None):
+        note(step)
+        sleep(seconds)
+        if other is not None:
+            zray.get(other.node.remote())
+            zray.get(call.remote(lambda: zray.get(other.node.remote())))
+        return here()
+
+    def wait_for(self, what):
+        note("waits")
+        zray.get(call.remote(await_note, what))
+        return here()
+
+    def tell(self, other):
+        other.work.remote("told")
+
+    def node(self):
+        return here()
+
+
+def account(**options):
+    actor = zray.remote(**{"num_cpus": 0, "max_restarts": 1, **ON_SLOT, **options})(
+        Account
+    ).remote()
+    zray.get(actor.node.remote())
+    return actor
+
+
+def keys_of(cls, shards):
+    return zray.KeyedActors(
+        cls, name="k", shards=shards, interleave=True, survives="node", num_cpus=0, **ON_SLOT
+    )
+
+
+def leave(cluster, node, way):
+    if way == "stop":
+        with cluster._kernel.outside():
+            node.planned_stops.stop_node("stop")
+        cluster._expose(node)
+        node.wake_soon()
+    elif way == "drain":
+        cluster.drain(node, 30)
+    else:
+        cluster.terminate(node)
+    cluster.run_until(lambda: node.dead)
+
+
+@pytest.mark.parametrize("way", ["drain", "terminate", "stop"])
+@pytest.mark.parametrize("kind", ["plain", "state", "own state", "key"])
+@scenario
+def test_a_running_call_finishes_and_the_queued_ones_move(cluster, way, kind):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        journaled = {"recovery": "state", "survives": "node"}
+        other = account()
+        if kind == "key":
+            keys = keys_of(Account, 1)
+            actor, other = keys[0], keys[1]
+        elif kind == "own state":
+            create = call.options(**ON_SLOT).remote(
+                lambda: account(lifetime="detached", **journaled)
+            )
+            actor = zray.get(create)
+        else:
+            actor = account(**(journaled if kind == "state" else {}))
+        zray.get(actor.node.remote())
+        new = cluster.start(resources=SLOT)
+        refs = [actor.work.remote(0, 4.0, other), *map(actor.work.remote, (1, 2, 3))]
+        await_note(0)
+        leave(cluster, old, way)
+        assert zray.get(refs) == [old.id, new.id, new.id, new.id]
+        assert cluster.notes == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(("way", "limit_s"), [("drain", 30), ("terminate", 25), ("stop", 12)])
+@scenario
+def test_an_endless_call_is_interrupted_within_the_limit(cluster, way, limit_s):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        actor = account()
+        new = cluster.start(resources=SLOT)
+        endless = actor.work.remote(0, 1000.0)
+        await_note(0)
+        began = cluster.now
+        leave(cluster, old, way)
+        assert UPGRADE_DRAIN_S - 1 < cluster.now - began < limit_s
+        with pytest.raises(errors.ActorUnavailableError):
+            zray.get(endless)
+        assert zray.get(actor.node.remote()) == new.id
+
+
+@pytest.mark.parametrize("way", ["terminate", "stop"])
+@scenario
+def test_the_call_of_an_actor_that_cannot_move_finishes(cluster, way):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        actor, other = account(max_restarts=0), account(max_restarts=0)
+        ref = actor.work.remote(0, 5.0, other)
+        await_note(0)
+        began = cluster.now
+        leave(cluster, old, way)
+        assert cluster.now - began < 8
+        assert zray.get(ref) == old.id
+
+
+@scenario
+def test_a_call_survives_if_its_sender_and_its_receiver_both_move(cluster):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        sender, receiver = account(), account()
+        cluster.start(resources=SLOT)
+        receiver.work.remote(0, 3.0)
+        await_note(0)
+        zray.get(sender.tell.remote(receiver))
+        cluster.drain(old, 30)
+        assert cluster.notes == [0, "told"]
+
+
+@scenario
+def test_a_long_drain_lets_the_other_keys_serve_again(cluster):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        keys = keys_of(Account, 1)
+        ref = keys[0].wait_for.remote("later")
+        await_note("waits")
+        cluster.start(resources=SLOT)
+        cluster.terminate(old)
+        cluster.sleep(2)
+        assert zray.get([keys[1].work.remote("later"), ref]) == [old.id, old.id]
+        cluster.run_until(lambda: old.dead)
+
+
+@scenario
+def test_a_balancing_move_is_postponed_and_then_happens_under_load(cluster):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        keys = keys_of(Account, 2)
+        slow = [keys[each].wait_for.remote("go") for each in range(6)]
+        cluster.run_until(lambda: len(cluster.notes) == 6)
+        new = cluster.start(resources=SLOT)
+        for _ in range(40):
+            nodes = zray.get([keys[each].node.remote() for each in range(6, 12)], timeout=1)
+            assert set(nodes) == {old.id}
+            cluster.sleep(0.5)
+        note("go")
+        assert set(zray.get(slow)) == {old.id}
+        refs = [keys[step % 6].work.remote(step, 0.2) for step in range(200)]
+        assert set(zray.get(refs)) == {old.id, new.id}
+        assert sorted(cluster.notes[7:]) == [*range(200)]
+
+
+class Ticker:
+    def __init__(self, key):
+        self.key = key
+
+    def __zray_start__(self):
+        self.timer = zray.get_runtime_context().current_actor.tick.options(every=1).remote()
+
+    def __ray_shutdown__(self):
+        pass
+
+    def tick(self):
+        note(self.key)
+
+    def cancel(self):
+        zray.cancel(self.timer)
+
+    def pid(self):
+        return getpid()
+
+
+@pytest.mark.parametrize("way", ["drain", "crash", "lost node", "upgrade"])
+@scenario
+def test_only_the_keys_with_a_live_timer_from_their_start_hook_start_again(cluster, way):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        keys = keys_of(Ticker, 1)
+        pid, *_ = zray.get([keys[k].pid.remote() for k in ("live", "deleted", "killed", "quiet")])
+        zray.get(keys["quiet"].cancel.remote())
+        keys.delete("deleted")
+        zray.kill(keys["killed"])
+        cluster.start(resources=SLOT)
+        if way == "drain":
+            cluster.drain(old)
+        elif way == "upgrade":
+            zray.upgrade(keys, Ticker)
+        else:
+            cluster.kill(old if way == "lost node" else cluster.worker(pid))
+        cluster.sleep(15)
+        cluster.notes.clear()
+        cluster.sleep(5)
+        assert set(cluster.notes) == {"live"}
+        assert 4 <= len(cluster.notes) <= 6
