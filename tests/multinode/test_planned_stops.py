@@ -1,14 +1,19 @@
 """A drain and a stop let the running calls of every kind of actor finish."""
 
 import asyncio
+import json
 import os
 import signal
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 import zray
+from tests import last_release
 from tests.waiting import wait_until
 from zray.launch.admin_client import AdminClient
 
@@ -119,3 +124,67 @@ def test_sigterm_lets_the_calls_of_a_shared_worker_on_the_only_node_finish(clust
     assert is_held_or_gone(probe, node.node_id)
     (tmp_path / "go").touch()
     assert zray.get(ref, timeout=60) == node.node_id
+
+
+MIXED_PROGRAM = """
+import json, subprocess, sys, time, zray
+from zray.util import state
+
+class Counter:
+    def __init__(self, key):
+        self.count = 0
+
+    def __zray_start__(self):
+        zray.get_runtime_context().current_actor.add.options(every=1).remote(0)
+
+    def add(self, amount):
+        self.count += amount
+        return self.count
+
+def wait_for_nodes(count):
+    while True:
+        calls.append(zray.get([keys[key].add.remote(1) for key in range(8)]))
+        assert set(calls[-1]) == {len(calls)}
+        rows = state.list_actors(detail=True)
+        assert [row["restarts_left"] for row in rows] == [1, 1]
+        if len({row["node_id"] for row in rows if row["state"] == "ALIVE"}) == count:
+            return
+        time.sleep(0.1)
+
+directory, start, drain = json.loads(sys.argv[1])
+zray.init(directory)
+options = {"survives": "node", "max_restarts": 1, "num_cpus": 0, "resources": {"slot": 1}}
+keys, calls = zray.KeyedActors(Counter, name="c", shards=2, **options), []
+wait_for_nodes(1)
+subprocess.run(start, check=True)
+wait_for_nodes(2)
+subprocess.run(drain, check=True)
+wait_for_nodes(1)
+"""
+
+
+@pytest.mark.parametrize(("staying", "leaving"), [("old", "new"), ("new", "old")])
+def test_shards_move_between_this_release_and_the_last(place, tmp_path, staying, leaving):
+    programs = {"old": last_release.install(tmp_path / "old"), "new": Path(sys.executable).parent}
+    env = {name: value for name, value in place.env.items() if name != "PYTHONPATH"}
+
+    def run(command):
+        options = {"env": env, "cwd": place.folder, "timeout": 90, "stdout": subprocess.PIPE}
+        return subprocess.run(command, check=True, **options).stdout
+
+    def command(release, name, *arguments):
+        return [str(programs[release] / "zray-node"), *arguments, "--dir", str(place.folder / name)]
+
+    start = ("start", "--num-cpus", "1", "--object-store-memory", "100MiB", "--json")
+    try:
+        head = json.loads(run(command("old", "head", *start, "--head", "--port", "0")))
+        join = (*start, "--join", head["address"])
+        slots = ("--resources", '{"slot": 2}')
+        run(command(staying, "owner", *join))
+        run(command(leaving, "leaving", *join, *slots))
+        grow = command(staying, "staying", *join, *slots)
+        steps = [str(place.folder / "owner"), grow, command(leaving, "leaving", "drain", "self")]
+        run([programs[staying] / "python", "-c", MIXED_PROGRAM, json.dumps(steps)])
+    finally:
+        for name in ("staying", "leaving", "owner", "head"):
+            run(command("new", name, "stop", "--force"))

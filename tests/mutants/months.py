@@ -6,6 +6,7 @@ from tests.mutants.fault import Fault
 
 _SLOW_DISKS = "tests/sim/test_voters.py::test_slow_syncs_only_delay_writes"
 _SHARDS = "tests/multinode/test_shard_moves.py::"
+_STOPS = "tests/sim/test_planned_stops.py::"
 
 MONTHS = (
     Fault(
@@ -42,6 +43,41 @@ MONTHS = (
         " or self._is_moving(now):",
         ":",
         "tests/brokers/actor_manager/test_shard_balancer.py",
+    ),
+    Fault(
+        "months: in a planned stop, a move does not wait for running calls",
+        "brokers/actor_manager/planned_stops.py",
+        "may_wait = timeout_s > 0 and",
+        "may_wait = False and",
+        _STOPS + "test_a_running_call_finishes_and_the_queued_ones_move",
+    ),
+    Fault(
+        "months: in a planned stop, an idle worker holds a call that another needs",
+        "brokers/actor_manager/planned_stops.py",
+        "len(ahead) > (worker in ahead)",
+        "False",
+        _STOPS + "test_the_call_of_an_actor_that_cannot_move_finishes",
+    ),
+    Fault(
+        "months: in a planned stop, a slow call stalls its shard",
+        "brokers/actor_manager/planned_stops.py",
+        "(is_late or is_slow)",
+        "is_late",
+        _STOPS + "test_a_balancing_move_is_postponed_and_then_happens_under_load",
+    ),
+    Fault(
+        "months: in a planned stop, a moving actor loses its own calls",
+        "actors/lifecycle/planned_stop.py",
+        "is_idle and request.hands_over",
+        "False",
+        _STOPS + "test_a_call_survives_if_its_sender_and_its_receiver_both_move",
+    ),
+    Fault(
+        "months: in a planned stop, a killed key starts again",
+        "actors/keyed/turn_runner.py",
+        "RESTARTS:\n            self._activations.record_hook_timers(turn)",
+        "RESTARTS:",
+        _STOPS + "test_only_the_keys_with_a_live_timer_from_their_start_hook_start_again",
     ),
     Fault(
         "months: a failover during a move uses a restart",

@@ -236,6 +236,7 @@ WITH_PAYLOADS = (
 )
 WITH_TWO = (peer_messages.JournalPart, peer_messages.JournalRestore, peer_messages.JournalCopy)
 ANYTHING_GOES = [
+    ("calls_s", 1.5),
     ("stamp", 1.5),
     ("lease_s", 1.5),
     ("timeout_s", 1.5),
