@@ -273,7 +273,8 @@ class Mailbox:
         callers = self._callers
         while True:
             has_room = group is not None and len(group.running) < group.limit
-            if (hold := callers.hold) is not None and has_room and group is not None:
+            if (hold := callers.hold) is not None and has_room:
+                assert group is not None
                 has_room = self._passes(hold, group)
             if has_room and group is not None and group.waiting:
                 return self._start_waiting(group, now)

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,6 @@ import pytest
 import zray
 from tests import last_release
 from tests.waiting import wait_until
-from zray.launch.admin_client import AdminClient
 
 pytestmark = pytest.mark.slow
 
@@ -99,13 +97,13 @@ def test_running_calls_finish_and_queued_calls_run_once_elsewhere(cluster, tmp_p
 
     wait_until(lambda: all(len(steps(kind)) == running[kind] for kind in actors), timeout_s=60)
     staying = cluster.add_node(num_cpus=1, resources={"slot": 1})
-    with AdminClient(leaving.directory) as admin, ThreadPoolExecutor() as threads:
-        if way == "drain":
-            admin.drain(bytes.fromhex(leaving.node_id), 60, force=False)
-        elif way == "stop":
-            threads.submit(admin.stop, "test")
-        else:
-            os.kill(leaving.pid, signal.SIGTERM)
+    cli = Path(sys.executable).with_name("zray-node")
+    command = {
+        "drain": [cli, "drain", "self", "--timeout", "60", "--dir", leaving.directory],
+        "stop": [cli, "stop", "--dir", leaving.directory],
+        "sigterm": ["sh", "-c", f"kill {leaving.pid}"],
+    }
+    with subprocess.Popen(command[way], stdin=subprocess.DEVNULL):
         wait_until(lambda: is_held_or_gone(helper, leaving.node_id))
         (tmp_path / "go").touch()
     for kind, each in refs.items():
@@ -121,7 +119,7 @@ def test_sigterm_lets_the_calls_of_a_shared_worker_on_the_only_node_finish(clust
     ref = actor.work.remote(0, other)
     wait_until((tmp_path / "shared").exists)
     os.kill(node.pid, signal.SIGTERM)
-    assert is_held_or_gone(probe, node.node_id)
+    wait_until(lambda: is_held_or_gone(probe, node.node_id))
     (tmp_path / "go").touch()
     assert zray.get(ref, timeout=60) == node.node_id
 

@@ -69,7 +69,7 @@ HOMES = (
     Fault(
         "a drained node keeps answering",
         "brokers/draining.py",
-        '            loop.stop("drained", is_requested=True)\n',
+        '            self._stops.stop_node("drained", min(left_s, UPGRADE_DRAIN_S))\n',
         "            pass\n",
         "tests/brokers/test_draining.py::test_an_idle_node_drains_immediately",
     ),
