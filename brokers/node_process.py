@@ -35,7 +35,7 @@ from zray.protocol import knobs, messages
 from zray.protocol.autoscaling import LAUNCH_LABEL
 from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id
-from zray.protocol.limits import LINEAGE_BYTES_MAX, SIGTERM_DRAIN_S, UPGRADE_DRAIN_S
+from zray.protocol.limits import LINEAGE_BYTES_MAX, SIGTERM_DRAIN_S
 from zray.protocol.roles import Role
 from zray.protocol.sizes import truncated
 from zray.protocol.units import STORE
@@ -64,6 +64,8 @@ _log = logging.getLogger(__name__)
 
 
 _TRIM_S = 2.0
+_SIGTERM_CALLS_S = 5.0
+"""The wait for running calls after a SIGTERM without a drain. Docker sends SIGKILL after 10 s."""
 _GC_THRESHOLD = 20_000
 """The threshold of the youngest garbage collector generation, in net allocations."""
 _LAST_LINE_MAX = knobs.counts(4000)
@@ -418,7 +420,7 @@ def _on_signal(node: Node, number: int) -> None:
     if is_planned and node.cluster and not node.cluster.gcs_service.is_indispensable:
         node.cluster.draining.on_sigterm(drain_s)
     elif is_planned and not node.embedded:
-        timeout_s = min(drain_s, UPGRADE_DRAIN_S)
+        timeout_s = min(drain_s, _SIGTERM_CALLS_S)
         node.loop.call_from_thread(partial(node.planned_stops.stop_node, reason, timeout_s))
     else:
         node.loop.stop(reason, is_requested=True)
