@@ -778,7 +778,16 @@ class Node:
                 os.unlink(path)
 
     def _await_workers(self) -> None:
+        leases = self.scheduler.remote_grants.leases
+        granted = {worker for worker, lease in leases.items() if lease.for_actor}
         deadline = time.monotonic() + SHUTDOWN_GRACE_S
         grace = min(deadline, time.monotonic() + 0.2)
         while self.workers.by_process and time.monotonic() < grace:
             self.loop.run_callbacks(self.loop.poll(0.02))
+        # A reported death tells an owner node which calls have not started, unlike a lost node.
+        for worker in sorted(granted):
+            self.workers.kill(worker)
+        while granted & self.workers.by_process.keys() and time.monotonic() < deadline:
+            self.loop.run_callbacks(self.loop.poll(0.02))
+        if granted:
+            perform_all(self)
