@@ -89,7 +89,7 @@ def options_for(way, kind, directory):
 @pytest.mark.parametrize("way", table())
 @partial(scenario, long_seeds=3)
 def test_what_survives(cluster, way, kind, tmp_path):
-    options = DETACHED | options_for(way, kind, tmp_path / "durable")
+    options = DETACHED | options_for(way, kind, tmp_path / str(cluster.world.seed))
     head, owner, runner = cluster.start(), cluster.start(), cluster.start(1, SLOT)
     with cluster.driver(head):
         whole = zray.get(call.options(**near(owner)).remote(create, kind, options))
