@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import gc
 import queue
 import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -130,7 +131,10 @@ class _Reach:
             used = self._add_code(value.__code__, value.__globals__)
             return [*used, value.__closure__, value.__defaults__]
         if issubclass(kind, asyncio.Future):
-            return [callback for callback, _context in value._callbacks or ()]
+            # Its callbacks, without its loop and its coroutine.
+            return [
+                each for each in gc.get_referents(value) if callable(each) or type(each) is list
+            ]
         if issubclass(kind, threading.Thread | concurrent.futures.Future):
             return namespace_of(value).values()
         cls = value if issubclass(kind, type) else kind

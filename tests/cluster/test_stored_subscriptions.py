@@ -78,6 +78,8 @@ def test_subscriptions_and_their_ends_reach_later_runs(tmp_path, namespace, opti
         zray.kill(listener)
     with zray.init("local", num_cpus=1, namespace=namespace):
         listener = resume()
+        zray.topic("news").publish("driver", None)
+        assert zray.get(listener.take.remote()) == ["driver"]
         assert heard(listener) == [*PREFIXES[:5], "away"]
         zray.kill(listener)
         assert zray.topic("news").unsubscribe(listener.hear, "away")
@@ -91,7 +93,11 @@ def test_subscriptions_and_their_ends_reach_later_runs(tmp_path, namespace, opti
         assert heard(listener) == PREFIXES[1:5]
         assert zray.topic("news").unsubscribe(listener.hear)
     with zray.init("local", num_cpus=1, namespace=namespace):
-        assert heard(resume()) == []
+        listener = resume()
+        assert heard(listener) == []
+        zray.topic("news").subscribe(listener.hear, "driver")
+        zray.kill(listener, delete_state=True)
+        assert heard(resume()) == ["init"]
 
 
 def test_a_subscription_takes_no_place_among_max_pending_calls(tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from typing import Any
 
@@ -12,6 +13,8 @@ from zray.actor import remote_durable
 from zray.client.core_worker import CoreWorker
 from zray.journal import durable_directory
 from zray.journal.durable_placement import ClusterDirectory
+from zray.journal.journal import DamagedJournalError, read_journal
+from zray.journal.journal_reader import SUBSCRIPTIONS, JournalContents, SubscriptionChange
 from zray.options.table import ActorOptions
 from zray.protocol import messages
 from zray.protocol.specs import ActorSpec, DurableSpec, location_of
@@ -33,11 +36,25 @@ def create(
     if spec.recovery == "replay":
         spec = replace(spec, env_vars={"PYTHONHASHSEED": durable.hash_seed, **spec.env_vars})
     spec = replace(spec, durable=durable)
+    if changes := _stored_subscriptions(durable):
+        from zray.topics.stored_subscriptions import register_early  # Few actors have any.
+
+        register_early(runtime, changes, spec)
     ref, route = runtime.actors.create(class_id, spec, *rest)
     route.has_order = spec.has_order
     if not spec.detached and runtime.connection.role == "driver":
         runtime.actors.last_checkpoints.add(route)
     return ref, route
+
+
+def _stored_subscriptions(spec: DurableSpec) -> list[SubscriptionChange]:
+    """Read an actor's subscriptions, if this machine has its directory."""
+    # The actor reads them too, and reports a damaged journal.
+    with contextlib.suppress(OSError, DamagedJournalError):
+        if spec.directory and durable_directory.is_visible(spec):
+            records = read_journal(durable_directory.journal_path_of(spec), kind=SUBSCRIPTIONS)
+            return JournalContents(records).subscriptions
+    return []
 
 
 def _locate(
@@ -95,8 +112,6 @@ def _is_same_place(runtime: CoreWorker, wanted: object, running: DurableSpec) ->
 
 def delete_state(runtime: CoreWorker, spec: DurableSpec) -> None:
     """Delete the state of an actor that has been killed, on whichever machine it is."""
-    from zray.topics.stored_subscriptions import ChangeQueue  # Topics import this package.
-
     is_elsewhere = runtime.connection.welcome["in_cluster"] and not durable_directory.is_visible(
         spec
     )
@@ -106,4 +121,3 @@ def delete_state(runtime: CoreWorker, spec: DurableSpec) -> None:
         durable_directory.delete_state(spec)
     else:
         runtime.rpc.request(messages.DeleteDurableState(spec.namespace, spec.name))
-    ChangeQueue(runtime, spec.identity).clear()

@@ -29,8 +29,10 @@ def kill_actor(actor: ActorHandle, *, no_restart: bool, delete_state: bool) -> N
             current.actors.kill(lost, actor._class_name, no_restart=True)
         if delete_state and route.durable is not None:
             from zray.actor import durable
+            from zray.topics import stored_subscriptions
 
             durable.delete_state(current, route.durable)
+            stored_subscriptions.forget(current, route.identity, actor._specs)
         if route.state == UNBOUND and (delete_state or not route.durable):
             current.actors.resolver.resolve(route)  # The end of the address ends its timers.
 

@@ -12,7 +12,7 @@ Files:
     topic.py              topic() and Topic: the public API
     subscriptions.py      the rows in the GCS, and a process's cache of them
     key_subscriptions.py  passes the subscriptions of keys on to their shards, which store them
-    stored_subscriptions.py  reports those of a single actor to it, for its journal
+    stored_subscriptions.py  those of a single actor, which its journal stores
     conflation.py         the newest value of each key, for a slow subscriber
     publisher.py          sends a process's messages, bounds the backlogs and counts drops
 """
