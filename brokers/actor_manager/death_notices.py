@@ -57,8 +57,8 @@ def death_row(actor: ActorId, death: Death | None) -> ActorStatus:
     cause = death_outcome(actor, death)
     crash = None if death is None else crashed_calls(death.crash)
     row = ActorStatus(actor, DEAD, None, None, incarnation, cause, crash=crash, reason=reason)
-    if death is not None and death.is_lost:
-        row.may_return = True
+    if death is not None and (death.is_lost or death.is_deleted):
+        row.may_return = death.is_lost
     return row
 
 

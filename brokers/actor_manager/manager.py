@@ -173,6 +173,8 @@ class Death(Struct, frozen=True):
     history: tuple[Restart, ...] = ()
     exceeded_policy: RestartSpec | None = None
     """The restart_policy whose limit has ended the actor."""
+    is_deleted: bool = False
+    """The kill also deletes its durable state, so no creation can resume it."""
 
     @property
     def summary(self) -> str:
@@ -878,7 +880,13 @@ class ActorManager:
             self._end(actor, cause or UNREFERENCED, reason if cause else end_reasons.UNREFERENCED)
 
     def kill(
-        self, actor_id: ActorId, cause: Cause, *, no_restart: bool, lost: bool = False
+        self,
+        actor_id: ActorId,
+        cause: Cause,
+        *,
+        no_restart: bool,
+        lost: bool = False,
+        deletes_state: bool = False,
     ) -> None:
         """Handle KILL_ACTOR: end an incarnation now. Its worker is killed too, unless it is
         shared."""
@@ -889,6 +897,8 @@ class ActorManager:
             actor.restarts_left = 0
             reason: EndReason = NODE_LOST if lost else KILLED
             self._end(actor, cause, reason, killed=True, crashed=not no_restart, lost=lost)
+            if deletes_state:
+                self.dead[actor_id] = replace(self.dead[actor_id], is_deleted=True)
         elif actor.worker is None:
             # As if it had been killed just after its start.
             actor.restarts_left -= actor.restarts_left > 0

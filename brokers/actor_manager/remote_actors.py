@@ -115,7 +115,12 @@ class RemoteActors:
 
     async def _on_kill(self, _peer: NodeId, message: peer_messages.KillActor) -> None:
         await self._cluster.gcs.tables.wait_registered(message.actor)
-        self._node.actor_manager.kill(message.actor, KILLED, no_restart=message.no_restart)
+        self._node.actor_manager.kill(
+            message.actor,
+            KILLED,
+            no_restart=message.no_restart,
+            deletes_state=message.deletes_state,
+        )
 
 
 def _unreachable_error(actor: ActorId, owner_node: NodeId) -> Exception:

@@ -486,18 +486,22 @@ def _kill_actor(node: Node, process: Process, rpc: messages.KillActor) -> None:
     is_own = node.cluster is None or node.cluster.membership.owner_node_of(actor) == node.node_id
     is_unknown = is_own and not node.actor_manager.knows(actor)
     if not (is_unknown and node.defer_rpc(process, rpc)):
-        _reply_with(node, process, _kill(node, actor, no_restart=rpc.no_restart))
+        _reply_with(node, process, _kill(node, rpc))
 
 
-async def _kill(node: Node, actor: ActorId, *, no_restart: bool) -> int:
+async def _kill(node: Node, rpc: messages.KillActor) -> int:
     """Kill an actor, and wait until it has stopped and, if it is dead, until its name is free."""
-    cluster = node.cluster
+    cluster, actor, no_restart = node.cluster, rpc.actor, rpc.no_restart
 
     async def kill(owner_node: NodeId, actor: ActorId) -> int:
         if cluster is None or owner_node == node.node_id:
-            node.actor_manager.kill(actor, KILLED, no_restart=no_restart)
+            node.actor_manager.kill(
+                actor, KILLED, no_restart=no_restart, deletes_state=rpc.deletes_state
+            )
             return await node.actor_terminations.published(actor, node.loop.now)
-        cluster.members.send(owner_node, peer_messages.KillActor(actor, no_restart))
+        cluster.members.send(
+            owner_node, peer_messages.KillActor(actor, no_restart, rpc.deletes_state)
+        )
         return await cluster.remote_actors.incarnations(owner_node, actor)
 
     if cluster is None:

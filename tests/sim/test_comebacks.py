@@ -192,6 +192,24 @@ def test_an_actor_without_restarts_is_away_after_the_loss_of_its_node(cluster):
         assert zray.get(zray.watch(log)).is_final
 
 
+@pytest.mark.parametrize("kind", ["state", "group", "key"])
+@pytest.mark.parametrize("deletes", [False, True])
+@scenario
+def test_the_kill_of_a_durable_actor_is_final_if_it_deletes_the_state(cluster, kind, deletes):
+    def watched(whole):
+        return zray.watch(whole[0] if kind == "key" else whole)
+
+    head, runner = cluster.start(), cluster.start(1, SLOT)
+    with cluster.driver(head):
+        there = call.options(**near(runner))
+        whole = zray.get(there.remote(create, kind, DETACHED | {"durable": True}))
+        zray.get(one_of(whole).read.remote())
+        ends = [watched(whole), there.remote(lambda whole: zray.get(watched(whole)), whole)]
+        cluster.sleep(2.0)
+        zray.kill(whole, delete_state=deletes)
+        assert [each.is_final for each in zray.get(ends)] == [deletes] * 2
+
+
 @scenario
 def test_a_handle_does_not_reach_another_journal_under_its_name(cluster):
     head, runner = cluster.start(), cluster.start(1, SLOT)

@@ -22,7 +22,9 @@ def kill_actor(actor: ActorHandle, *, no_restart: bool, delete_state: bool) -> N
         current.hooks.on_unreplayable()  # A replay must not kill again.
         route = current.actors.resolver.refreshed(actor._route)
         if route.state != UNBOUND:
-            current.actors.kill(route.actor, actor._class_name, no_restart=no_restart)
+            current.actors.kill(
+                route.actor, actor._class_name, no_restart=no_restart, deletes_state=delete_state
+            )
         elif no_restart and not (route.durable and route.durable.directory):
             # The actor may await revival, which the kill prevents.
             lost = route.actor if route.durable else route.identity

@@ -225,17 +225,23 @@ class ActorClient:
         return route
 
     @interrupt_safe
-    def kill(self, actor: bytes, class_name: str, *, no_restart: bool) -> None:
+    def kill(
+        self, actor: bytes, class_name: str, *, no_restart: bool, deletes_state: bool = False
+    ) -> None:
         """Kill an actor's incarnation and wait for its exit. `no_restart` also frees its name."""
         cause = _killed_outcome(actor, class_name)
         if self._hooks.worker is not None:
             self._hooks.worker.before_kill(actor, cause)
         if no_restart and (route := self._session.actors.routes.get(actor)) is not None:
             route.excused_below = self._session.tasks.next_number
-        incarnations = self._client.rpc.request(messages.KillActor(actor, no_restart))
+        incarnations = self._client.rpc.request(
+            messages.KillActor(actor, no_restart, deletes_state)
+        )
         # The notification may still be unread, and no new call may go to that incarnation.
         with self._lock:
             if no_restart:
+                if deletes_state and (route := self._session.actors.routes.get(actor)):
+                    route.set_fate(may_return=False)
                 self._session.actors.actor_ended(actor, KILLED, cause)
             else:
                 # Incarnations count from 0.

@@ -11,6 +11,7 @@ from typing import Any, overload
 
 from zray import errors
 from zray.actor import Actor, ActorClass, ActorHandle, ActorMethod, actor_class, named_handle
+from zray.actor.kill import kill_actor
 from zray.actor.special_methods import SHADOWED, with_special_methods
 from zray.actor.upgrade import prepare_upgrade
 from zray.client import global_state
@@ -196,7 +197,7 @@ class ActorGroup:
                         kill(reviver, delete_state=True)
                     members = membership.request("stop")
             finally:
-                kill(membership.coordinator)
+                kill_actor(membership.coordinator, no_restart=True, delete_state=delete_state)
                 membership.forget()
         for member in members:
             kill(member, no_restart=no_restart, delete_state=delete_state)

@@ -1043,11 +1043,12 @@ class KillActor(Request, tag=48):
     """Kills an actor.
 
     The reply is sent once the incarnation has ended, and counts the incarnations as ACTOR_REPLY
-    does.
+    does. deletes_state announces that the sender will delete its durable state.
     """
 
     actor: ActorId
     no_restart: bool
+    deletes_state: bool = False
 
 
 class NamedActor(Request, tag=49):

@@ -458,6 +458,7 @@ class KillActor(PeerMessage, tag=kind_of(messages.KillActor)):
     senders = _NODES_AND_CLIENTS
     actor: ActorId
     no_restart: bool
+    deletes_state: bool = False
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
         return node_of(self.actor) in receiver
