@@ -898,7 +898,7 @@ class ActorManager:
             reason: EndReason = NODE_LOST if lost else KILLED
             self._end(actor, cause, reason, killed=True, crashed=not no_restart, lost=lost)
             if deletes_state:
-                self.dead[actor_id] = replace(self.dead[actor_id], is_deleted=True)
+                self.dead[actor_id] = structs.replace(self.dead[actor_id], is_deleted=True)
         elif actor.worker is None:
             # As if it had been killed just after its start.
             actor.restarts_left -= actor.restarts_left > 0
