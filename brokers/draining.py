@@ -42,7 +42,8 @@ ANNOUNCE_S = 0.5
 MOVE_ACTORS_S = 2.0
 """The time that actors get to move after SIGTERM, or after their running calls."""
 _RESERVE_S = 5.0
-"""The end of a drain, at most a third of it, in which actors move despite their running calls."""
+"""The end of a drain in which actors move despite their running calls. It is at least a tenth of
+the drain, because a large journal needs time to move, and at most a third."""
 _STOPPED_MAX = knobs.counts(256)
 """The nodes whose requested stop is remembered. `status` may call an older stop a loss."""
 
@@ -114,7 +115,7 @@ class Draining:
             timeout_s, force, self._is_final = self._sigterm_timeout_s, True, True
         _log.info(f"this node is leaving, in {timeout_s:g} s at the latest")
         self._begun_at, self._deadline = self._loop.now, self._loop.now + timeout_s
-        self._calls_deadline = self._deadline - min(timeout_s / 3, _RESERVE_S)
+        self._calls_deadline = self._deadline - min(timeout_s / 3, max(timeout_s / 10, _RESERVE_S))
         self._force = force
         self._scheduler.remote_grants.set_draining(draining=True)
         self._cluster.actor_failover.set_draining(draining=True)
