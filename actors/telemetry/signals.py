@@ -43,6 +43,8 @@ _SIGNALS: dict[tuple[type, ...], set[str]] = {
 }
 _QUEUE_SIGNALS = {"put": {"get", "get_nowait"}, "join": {"task_done"}}
 """The operations that end the other waits of a queue."""
+_PAUSE_S = 10.0
+"""A wait with a shorter timeout ends before any warning, so it is a pause of a long method."""
 _STANDARD = ("asyncio", "threading", "queue", "concurrent")
 
 
@@ -58,9 +60,13 @@ class SignalWait:
             *_outer, task = _tasks_of(execution)
             frames, future = frames_of(task)[::-1], awaited_future(task)
         self.primitive: Any = future
+        timeout_s = None
         for frame in takewhile(lambda each: package_of(each) in _STANDARD, frames):
             if frame.f_code is not asyncio.wait_for.__code__:  # The user has called the outermost.
                 self.primitive, operation = frame.f_locals.get("self"), frame.f_code.co_name
+            timeout_s = frame.f_locals.get("timeout")
+        if isinstance(timeout_s, int | float) and timeout_s < _PAUSE_S:
+            self.primitive = None
         kind = type(self.primitive)
         signals = next((each for kinds, each in _SIGNALS.items() if issubclass(kind, kinds)), None)
         self.signals = signals and _QUEUE_SIGNALS.get(operation, signals)

@@ -41,9 +41,16 @@ def account(**options):
     return actor
 
 
-def keys_of(cls, shards):
+def keys_of(cls, shards, **options):
     return zray.KeyedActors(
-        cls, name="k", shards=shards, interleave=True, survives="node", num_cpus=0, **ON_SLOT
+        cls,
+        name="k",
+        shards=shards,
+        interleave=True,
+        survives="node",
+        num_cpus=0,
+        **ON_SLOT,
+        **options,
     )
 
 
@@ -184,12 +191,12 @@ class Ticker:
         return getpid()
 
 
-@pytest.mark.parametrize("way", ["drain", "crash", "lost node", "upgrade"])
+@pytest.mark.parametrize("way", ["drain", "crash", "lost node", "upgrade", "revival"])
 @scenario
 def test_only_the_keys_with_a_live_timer_from_their_start_hook_start_again(cluster, way):
     head, old = cluster.start(), cluster.start(resources=SLOT)
     with cluster.driver(head):
-        keys = keys_of(Ticker, 1)
+        keys = keys_of(Ticker, 1, **({"lifetime": "detached"} if way == "revival" else {}))
         pid, *_ = zray.get([keys[k].pid.remote() for k in ("live", "deleted", "killed", "quiet")])
         zray.get(keys["quiet"].cancel.remote())
         keys.delete("deleted")
@@ -199,6 +206,10 @@ def test_only_the_keys_with_a_live_timer_from_their_start_hook_start_again(clust
             cluster.drain(old)
         elif way == "upgrade":
             zray.upgrade(keys, Ticker)
+        elif way == "revival":
+            cluster.kill(*(nodes := [*cluster.nodes]))
+            for node in nodes:
+                cluster.restart(node)
         else:
             cluster.kill(old if way == "lost node" else cluster.worker(pid))
         cluster.sleep(15)

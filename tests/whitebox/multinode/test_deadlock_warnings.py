@@ -82,6 +82,10 @@ class Plain:
     def on_event(self, _me):
         self.event.wait(LONG_S)
 
+    def on_pauses(self, _me):
+        for _ in range(LONG_S):
+            self.event.wait(1)
+
     def on_queue(self, _me):
         self.items.get()
 
@@ -186,7 +190,7 @@ DEADLOCKS = {
     "async_key": "task awaits gathers on_event on_future",
 }
 SLOW = {
-    "plain": "sleep slow_task either timer callback ref_callback",
+    "plain": "sleep pauses slow_task either timer callback ref_callback",
     "interleaved_key": "slow_task either",
     "journaled_async": "sleep timer callback background",
     "async_key": "sleep timer callback background",

@@ -18,12 +18,12 @@ def decode(message_type, *fields):
 
 
 def test_a_header_is_a_messagepack_array_of_the_kind_and_the_fields():
-    assert msgpack.unpackb(encode(messages.KillActor(ACTOR, True))) == [48, ACTOR, True]
+    assert msgpack.unpackb(encode(messages.KillActor(ACTOR, True))) == [48, ACTOR, True, False]
 
 
 def test_a_receiver_ignores_unknown_trailing_fields():
     later = ["a later field", {"with": [1]}]
-    assert decode(messages.KillActor, ACTOR, True, *later) == messages.KillActor(ACTOR, True)
+    assert decode(messages.KillActor, ACTOR, True, False, *later) == messages.KillActor(ACTOR, True)
     assert decode(messages.Blocked, *later) == messages.Blocked()
     finished = decode(messages.Finished, [[PROCESS, 1, 0, 2, 5, [1], None, *later]], 0.5, 0, *later)
     assert finished.reports == [Report(PROCESS, 1, 0, 2, 5, [1])]
