@@ -26,7 +26,7 @@ from zray.host.boot_clock import boot_time
 from zray.interrupts.atomic import called, run_all
 from zray.net.retry import retry_on_resource_error, start_thread
 from zray.protocol import knobs, messages
-from zray.protocol.end_reasons import JOB_ENDED
+from zray.protocol.end_reasons import JOB_ENDED, NODE_STOPS
 from zray.protocol.ids import node_of, owner_in
 from zray.protocol.known_classes import KNOWN_CLASSES_MAX
 from zray.protocol.limits import BLOCKED_AFTER_S
@@ -137,6 +137,9 @@ class WorkerLoop(Worker):
 
     def before_flush(self) -> None:
         self.context.outbound.move_to_outbox()
+
+    def ends_with_node(self) -> bool:
+        return (self.context.exiting or "").startswith(NODE_STOPS)
 
     def execution(self) -> Execution | None:
         return current_task.current()

@@ -185,7 +185,13 @@ class Draining:
         yield "actors that those drivers serve, until they close", len(served)
         yield "long-lived actors created there that would not survive it", len(lasting)
         pinned = sum(lease.for_actor for lease in leases)
-        yield "actors of other nodes that have not moved yet, or cannot", pinned
+        is_polled = self._loop.now < self._stops.last_move_at + ANNOUNCE_S
+        state = (
+            "finish their running calls, or cannot move"
+            if is_polled
+            else "have not moved yet, or cannot"
+        )
+        yield f"actors of other nodes that {state}", pinned
 
     def _in_transit(self) -> Iterator[tuple[str, int]]:
         leases = self._scheduler.remote_grants.leases.values()

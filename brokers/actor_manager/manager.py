@@ -362,6 +362,11 @@ class Actor:
         return bool(lasts and self.restarts_left and self.arguments is not None)
 
     @property
+    def keeps_worker(self) -> bool:
+        """Whether it can go on in its worker after a failover of its owner node."""
+        return not (self.shared or self.group)
+
+    @property
     def shared(self) -> bool:
         """Whether the actor shares its worker with other actors."""
         return self.spec.isolation == "shared"

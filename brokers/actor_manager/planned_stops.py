@@ -141,7 +141,10 @@ class PlannedStops:
         for worker, actor_ids in self._manager.by_worker.items():
             is_local = node_of(worker) == self._node.node_id
             actors = (self._manager.actors[each] for each in actor_ids)
-            if any(not a.is_served and (is_local or not a.outlives_owner_node) for a in actors):
+            if any(
+                not a.is_served and (is_local or not (a.outlives_owner_node and a.keeps_worker))
+                for a in actors
+            ):
                 workers.append(worker)
         return workers
 

@@ -60,11 +60,13 @@ class Quiescence:
     def tick(self, now: float) -> None:
         replies = self._replies.values()
         round_s = now - self._round_at
+        # A long poll need not freeze its actor first, if admitted calls have the time to finish.
+        age_s = self.longest_call_s if self.deadline - now > UPGRADE_DRAIN_S else 0.0
         if now >= self.deadline - _LAST_PAUSE_S or not any(each.has_ahead for each in replies):
             if self.admission is not Admission.NONE:
                 self._pause_s = round_s
                 self._begin_round(now)
-        elif round_s >= max(UPGRADE_DRAIN_S, 2 * self._pause_s):
+        elif max(round_s, age_s) >= max(UPGRADE_DRAIN_S, 2 * self._pause_s):
             self.admission = Admission.ALL
         elif round_s >= self._pause_s and any(each.is_waiting for each in replies):
             self.admission = Admission.AWAITED if round_s < 2 * self._pause_s else Admission.WORKERS

@@ -180,6 +180,6 @@ def _worker_of(actor: Actor) -> ProcessId | None:
     An actor in a shared worker must restart, because no other node could tell whether it is still
     there. So must an actor in a placement group, which may end with the owner node.
     """
-    if actor.state != ALIVE or actor.shared or actor.group:
+    if actor.state != ALIVE or not actor.keeps_worker:
         return None
     return actor.worker

@@ -443,3 +443,27 @@ def test_a_restored_cluster_has_the_actors_of_the_backup(
     wait_until(lambda: "may be stale" in problems(place, one))
     assert journals(one) == later
     assert add(head) == 5
+
+
+def test_a_durable_group_keeps_its_size_and_its_journaled_callers_across_a_stop(
+    place: Place,
+) -> None:
+    class Caller:
+        def call(self, group: Any) -> int:
+            return int(zray.get(group[0].add.remote()))
+
+    head = start(place, "head", "--head", "--resources", '{"head": 1}')
+    one = join(place, "one", head, *SLOT)
+    with connected(one):
+        zray.ActorGroup(counter_class(), 1, durable=True, **ON_SLOT).resize(2)
+    with connected(head):
+        group = zray.get_actor("visits")
+        caller = zray.remote(Caller).options(recovery="state", resources={"head": 1}).remote()
+        assert zray.get(group.all.add.remote(), timeout=30) == [1, 1]
+        for total in (2, 3):
+            stop(place, one)
+            ref = caller.call.remote(group)
+            assert not zray.wait([ref], timeout=5)[0], zray.get(ref)
+            join(place, "one", head, *SLOT)
+            assert zray.get(ref, timeout=60) == total
+            assert len(group) == 2

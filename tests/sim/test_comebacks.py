@@ -274,3 +274,15 @@ def test_an_actor_that_nothing_revives_ends_finally_with_its_node(cluster):
         assert [(each.reason, each.is_final) for each in zray.get(ends)] == [
             ("node lost", True)
         ] * 3
+
+
+@scenario
+def test_the_first_handle_of_a_durable_group_manages_the_resumed_one(cluster, tmp_path):
+    options = DETACHED | {"durable": str(tmp_path / str(cluster.world.seed))}
+    with cluster.driver(cluster.start(1, SLOT)):
+        zray.kill(old := create("group", options))
+        ended = zray.watch(new := create("group", options))
+        old.resize(2)
+        assert len(new) == 2
+        zray.kill(old, delete_state=True)
+        assert zray.get(ended).is_final

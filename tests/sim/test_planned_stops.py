@@ -3,7 +3,7 @@
 import pytest
 
 import zray
-from tests.sim.programs import ON_SLOT, SLOT, await_note, call, getpid, here, note, sleep
+from tests.sim.programs import ON_SLOT, SLOT, await_note, call, getpid, here, near, note, sleep
 from tests.sim.scenario import scenario
 from zray import errors
 from zray.protocol.limits import UPGRADE_DRAIN_S
@@ -150,6 +150,36 @@ def test_a_long_drain_lets_the_other_keys_serve_again(cluster):
         cluster.sleep(2)
         assert zray.get([keys[1].work.remote("later"), ref]) == [old.id, old.id]
         cluster.run_until(lambda: old.dead)
+
+
+@scenario
+def test_an_old_call_does_not_freeze_the_other_keys_in_a_drain(cluster):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        keys = keys_of(Account, 1)
+        ref = keys[0].wait_for.remote("later")
+        cluster.start(resources=SLOT)
+        cluster.sleep(UPGRADE_DRAIN_S + 1)
+        cluster.terminate(old)
+        cluster.sleep(2)
+        assert zray.get([keys[1].work.remote("later"), ref], timeout=2) == [old.id, old.id]
+        cluster.run_until(lambda: old.dead)
+
+
+@scenario
+def test_a_moved_shared_actor_finishes_its_call_before_its_owner_node_leaves(cluster):
+    head, owner = cluster.start(), cluster.start()
+    with cluster.driver(head):
+        options = {"isolation": "shared", "lifetime": "detached", "resources": {}}
+        there = call.options(**near(owner))
+        actor = zray.get(there.remote(lambda: account(max_task_retries=-1, **options)))
+        cluster.successor_of(owner)
+        task = there.remote(sleep, 9.0)  # The drain outlasts the move.
+        refs = [actor.work.remote(step, 3.7) for step in range(4)]
+        await_note(0)
+        cluster.drain(owner, 30)
+        zray.get([task, *refs])
+        assert cluster.notes == [0, 1, 2, 3]
 
 
 @scenario

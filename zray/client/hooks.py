@@ -172,6 +172,10 @@ class ReaderLoop(Struct):
 class Worker(ABC):
     """The code that executes work in this process: WorkerLoop, or the Service of zray.embed()."""
 
+    def ends_with_node(self) -> bool:
+        """Return whether this process is exiting because its node stops."""
+        return False
+
     @abstractmethod
     def on_work(self, sender: bytes, message: messages.ToWorker, payloads: list[bytes], /) -> None:
         """Handle RUN, CALL, START_ACTOR, CONSUMED or CONSUMER_DIED."""

@@ -158,11 +158,14 @@ class Resolver:
             self.resolve(route)
         return route.current()
 
+    def is_in_catalog(self, address: Address) -> bool:
+        return self._request(address, None).may_return
+
     def may_return(self, route: ActorRoute) -> bool:
         """Return whether the journal of an address still exists. This waits for no revival."""
         assert route.address is not None
         if route.durable is None or not route.durable.directory:
-            return self._request(route.address, None).may_return
+            return self.is_in_catalog(route.address)
         from zray.journal import durable_directory
 
         return not durable_directory.is_deleted(route.durable)

@@ -25,7 +25,7 @@ from zray.actor.upgrade import apply_upgrade
 from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.groups.fan_out import Table
-from zray.groups.views import call
+from zray.groups.views import REVIVER_SUFFIX, call
 from zray.protocol import knobs
 from zray.protocol.codec import convert
 from zray.protocol.packing import packb, unpackb
@@ -33,7 +33,6 @@ from zray.protocol.specs import CodeChange, Lifecycle, UpgradeSpec
 from zray.refs import ObjectRef, restore
 from zray.supervision import watch
 
-REVIVER_SUFFIX = "/reviver"
 _SIZES_TABLE = "zray-groups"
 _log = logging.getLogger("zray")
 _BACKOFF_MIN_S = 0.1
@@ -168,7 +167,9 @@ class Coordinator:
         for task in self._tasks:
             task.cancel()
         self._invalidate()
-        self._sizes.delete(self._id)
+        worker = self._runtime.hooks.worker
+        if not (worker and worker.ends_with_node()):  # A failover needs the size and the upgrade.
+            self._sizes.delete(self._id)
 
     async def view(self, dead: list[bytes]) -> View:
         """Return the members, after waiting briefly for the replacements of those in `dead`."""

@@ -181,8 +181,6 @@ class ActorGroup:
         """Do the work of zray.kill(), which is `kill`."""
         membership, members = self._membership, list[ActorHandle]()
         membership.runtime.hooks.on_unreplayable()
-        if membership.is_killed:
-            return  # A second kill must not end the group that has resumed its state.
         with contextlib.suppress(errors.ActorDiedError):  # The group has already ended.
             members = membership.view().members
         if members and delete_state and not (no_restart and members[0]._route.durable):
@@ -285,7 +283,7 @@ def group_of(coordinator: ActorHandle, name: str) -> ActorGroup:
 
 def _membership_of(coordinator: ActorHandle, name: str | None) -> Membership:
     membership = Membership(coordinator, name, ())
-    membership.methods = tuple(membership.view().members[0]._specs)
+    membership.describe(membership.view().members[0])
     return membership
 
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 from zray.actor import ActorClass
 from zray.options.table import ActorOptions
 
-from .coordinator import REVIVER_SUFFIX, GroupSpec, GroupUpgrade
+from .coordinator import GroupSpec, GroupUpgrade
+from .views import REVIVER_SUFFIX
 
 
 class GroupReviver:

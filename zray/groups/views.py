@@ -7,6 +7,7 @@ outdated, even in an idle process, because it would keep removed members alive.
 from __future__ import annotations
 
 import itertools
+import logging
 import os
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, cast
@@ -16,7 +17,8 @@ from zray.actor.handle import ActorHandle, named_handle, restore_packed
 from zray.client.hooks import Library
 from zray.groups.fan_out import Poller, observe, unmetered
 from zray.protocol import knobs
-from zray.protocol.end_reasons import ANY_END, KILLED
+from zray.protocol.addresses import DURABLE, Address
+from zray.protocol.end_reasons import ANY_END
 from zray.protocol.limits import RELEASE_DELAY_S
 from zray.protocol.purposes import Purpose
 from zray.protocol.specs import GROUP_CLASS_PREFIX
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
     from .coordinator import View
 
 Choice = Callable[["View"], Sequence[ActorHandle]]
+REVIVER_SUFFIX = "/reviver"
+_log = logging.getLogger("zray")
 _WAIT_S = 60.0
 """An embedding loop refuses a wait without a timeout, so a request waits in steps of this time."""
 _NOTICE_S = 1.0
@@ -97,9 +101,10 @@ class Membership:
             {"_is_durable": self._is_durable},
         )
 
-    @property
-    def is_killed(self) -> bool:
-        return self.coordinator._route.end_reason == KILLED and not self._is_stored
+    def describe(self, member: ActorHandle) -> None:
+        """Take the properties of the group from one of its members."""
+        self.methods = tuple(member._specs)
+        self._is_durable = self.name is not None and member._route.durable is not None
 
     def current_coordinator(self) -> ActorHandle:
         """Return the coordinator, after a lookup if that of a durable group has ended."""
@@ -129,8 +134,8 @@ class Membership:
                 replacements.
         """
         runtime = self.runtime
-        view: View = self.request("view", dead)
-        self.methods = tuple(view.members[-1]._specs)  # An upgrade reaches that member last.
+        view = self._request_view(dead)
+        self.describe(view.members[-1])  # An upgrade reaches that member last.
         if self.coordinator._route.successor is not None:  # A later coordinator has answered.
             self._attach(self.coordinator._renewed())
         for member in view.members:
@@ -139,7 +144,6 @@ class Membership:
             if route.durable or (route.may_be_outdated and route.actor != member._ref.id):
                 with runtime.lock:
                     runtime.session.actors.bind(route, member._ref.id)
-        self._is_durable = self.name is not None and view.members[0]._route.durable is not None
         with runtime.lock:  # The ref's error is a signal, which must not be printed.
             runtime.session.references.unhandled_errors.ignore(view.outdated.key)
         runtime.waiter.locate([view.outdated.key], Purpose.GET)
@@ -161,9 +165,31 @@ class Membership:
             # A resumed actor's timer may fire before its program has created the group again.
             is_early = self._is_stored and (route.successor is not None or route.name is None)
             attempts = _LOOKUPS_MAX if is_early else 1
-            if not ((self._is_stored or self._is_durable) and self._look_up(attempts)):
+            has_address = self._is_stored or self._is_durable
+            if not (has_address and self._look_up(attempts)):
                 raise
         return call(self.coordinator, method, *args)
+
+    def _request_view(self, dead: list[bytes]) -> View:
+        """Ask for the members. A journaled caller waits while the group awaits its revival."""
+        has_warned = False
+        while True:
+            try:
+                return cast("View", self.request("view", dead))
+            except (errors.ActorDiedError, errors.ActorUnavailableError) as error:
+                if self.runtime.hooks.recorder is None or not self._has_reviver():
+                    raise
+                if not has_warned:
+                    has_warned = True
+                    _log.warning("zray: a call waits for group %r: %s", self.name, error)
+            self.runtime.receiver.wait_until(bool, _NOTICE_S)
+
+    def _has_reviver(self) -> bool:
+        """Return whether the group has durable=True, and no program has killed it."""
+        if not self._is_durable or (name := self.coordinator._route.name) is None:
+            return False
+        reviver = Address(name[0], name[1] + REVIVER_SUFFIX, "", DURABLE)
+        return self.runtime.actors.resolver.is_in_catalog(reviver)
 
     def _look_up(self, attempts: int) -> bool:
         """Attach to the group that has this name now, and return whether there is one."""

@@ -82,7 +82,7 @@ class Plain:
     def on_event(self, _me):
         self.event.wait(LONG_S)
 
-    def on_pauses(self, _me):
+    def pauses(self, _me):
         for _ in range(LONG_S):
             self.event.wait(1)
 
