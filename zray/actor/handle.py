@@ -379,7 +379,8 @@ class ActorHandle:
             _runtime=runtime, _ref=ref, _class_name=class_name, _specs=specs, _route=route
         )
         route.class_name = class_name
-        if route.address is not None and not route.is_inferred:
+        # Only a journal asks about the handle of a revivable actor.
+        if route.durable or (route.address and runtime.hooks.recorder and not route.is_inferred):
             route.has_handles = True
             runtime.actors.resolver.handle_refs[id(ref)] = ref
 
