@@ -111,7 +111,11 @@ def watch_route(runtime: CoreWorker, route: ActorRoute, key: bytes | None) -> Ob
     connection.check_usable()
     connection.refuse_reentry()
     runtime.hooks.on_unreplayable()
-    route = runtime.actors.resolver.refreshed(route)
+    try:
+        route = runtime.actors.resolver.refreshed(route)
+    except (errors.ClusterError, errors.ActorUnavailableError):
+        if route.durable and route.state == UNBOUND:
+            raise  # Any other route has an id whose end its owner node will report.
     try:
         with runtime.lock:
             session.watches.encode_end = _encode_end
