@@ -251,7 +251,7 @@ def test_an_idle_sender_frees_the_arguments_of_its_answered_calls(cluster, kind)
         receiver, sender = create("state"), create_forwarder(kind)
         receiver.block.remote()
         zray.get(sender.forward.remote(receiver))
-        assert stored_bytes() >= LARGE
+        cluster.run_until(lambda: stored_bytes() >= LARGE)  # The reply may overtake the report.
         note("go on")
         cluster.sleep(2.0)
         assert stored_bytes() < LARGE
