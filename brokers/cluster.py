@@ -347,6 +347,7 @@ class Cluster:
                 self.inheritance.forget(command.node)
             elif isinstance(command, EndIncarnation):
                 is_ending = self.node.embedded or self.draining.is_terminating
+                is_ending = is_ending or self.node.planned_stops.is_stop_requested
                 is_ephemeral = EPHEMERAL_LABEL in self.node.settings.get("labels", ())
                 will_restart = self.node.will_restart = not (is_ending or is_ephemeral)
                 end_incarnation(self.node.loop, command.reason, will_restart=will_restart)

@@ -119,6 +119,10 @@ class PlannedStops:
     def is_node_quiescing(self) -> bool:
         return self._own is not None
 
+    @property
+    def is_stop_requested(self) -> bool:
+        return bool(self._stop_reason)
+
     def quiesce_node(self, timeout_s: float) -> None:
         """Hold the calls of all actors that would end with this node, until the timeout."""
         deadline = self._loop.now + timeout_s

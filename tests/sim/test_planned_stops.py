@@ -126,6 +126,18 @@ def test_the_call_of_an_actor_that_cannot_move_finishes(cluster, way):
 
 
 @scenario
+def test_a_node_that_is_fenced_during_its_stop_does_not_restart(cluster):
+    head, old = cluster.start(grace_s=1.0), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        _endless = account(lifetime="detached").work.remote(0, 1000.0)
+        await_note(0)
+        cluster.partition(old)
+        leave(cluster, old, "stop")
+        assert old.loop.stopping.startswith("fenced")
+        assert not old.will_restart
+
+
+@scenario
 def test_a_call_survives_if_its_sender_and_its_receiver_both_move(cluster):
     head, old = cluster.start(), cluster.start(resources=SLOT)
     with cluster.driver(head):
