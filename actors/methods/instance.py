@@ -22,7 +22,7 @@ from zray.options.table import MethodOptions
 from zray.protocol import knobs
 from zray.protocol.ids import owner_in
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
-from zray.protocol.method_names import UPGRADE, CallTarget, MethodField
+from zray.protocol.method_names import STORE_SUBSCRIPTIONS, UPGRADE, CallTarget, MethodField
 from zray.protocol.rows import ActorStart
 from zray.protocol.sizes import truncated
 from zray.remote_function import with_dynamic_returns, with_one_value
@@ -60,7 +60,7 @@ TIMER_METHODS = frozenset(("__zray_timer__", "__zray_end_timer__"))
 SYSTEM_METHODS = TIMER_METHODS | {
     "__ray_ready__",
     "__zray_checkpoint__",
-    "__zray_store_subscriptions__",
+    STORE_SUBSCRIPTIONS,
     "__zray_upgrade__",
     "__zray_upgrade_failure__",
 }

@@ -2,7 +2,7 @@
 
 This is the I/O layer of quiescence.py. The owner node stops the worker of each move by itself,
 because calls to an actor that has moved run on its new node. A stopping node stops all its workers
-together, and ignores the moves meanwhile, so that a worker obeys one node at a time.
+together, and ignores the moves meanwhile, so that only one node at a time polls a worker.
 
 The node polls with QUIESCE, which also renews the worker's hold on its calls. If the node dies, the
 hold expires and the actors serve again. Below cluster version 6, a stop waits for nothing.

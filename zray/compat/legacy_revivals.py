@@ -43,13 +43,11 @@ def adopt_earlier_ids(runtime: CoreWorker, info: ExecutionInfo, origin: Origin) 
 def _move_rows(runtime: CoreWorker, old: bytes, new: bytes, methods: Iterable[str]) -> None:
     """Give a revived actor the rows of its earlier id. A repeat after a crash does no harm."""
     from zray.groups.fan_out import Table
-    from zray.topics.subscriptions import METHOD_STEM_BYTES, Row, digest, stem_of
+    from zray.topics.subscriptions import METHOD_STEM_BYTES, Row, digest, rows_of, stem_of
 
     table, topic_bytes = Table(runtime, messages.TOPICS_NAMESPACE), METHOD_STEM_BYTES // 2
-    names = {digest(old, each): each for each in methods}
-    for key in table.keys(b""):
-        method = names.get(key[topic_bytes:METHOD_STEM_BYTES])
-        if method is not None and (value := table.get(key)) is not None:
+    for key, method in rows_of(table, old, methods).items():
+        if (value := table.get(key)) is not None:
             row = Row(*unpackb(value))
             (_actor, *route_fields), *rest = row.method
             value = packb(row._replace(method=[[new, *route_fields], *rest]))

@@ -604,7 +604,8 @@ class ActorSubmitter:
         route = self.by_address.get(address.identity)
         if route is None or (route.state == DEAD and is_current and route.actor != actor):
             route = self.watch(actor, max_pending_calls)
-            if route.name is None or address.kind != INFERRED:  # A named route knows better.
+            # A route with a name already has its address, or is known to have none.
+            if route.name is None or address.kind != INFERRED:
                 self._set_address(route, address)
         elif route.state != DEAD:
             if address.kind != INFERRED:

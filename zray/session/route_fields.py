@@ -10,7 +10,7 @@ NO_ADDRESS = ()
 
 
 class RouteFields(NamedTuple):
-    """What a process needs for a route of its own. Pickles and journals store row()."""
+    """The fields from which a process builds a route. Pickles and journals store row()."""
 
     data_only: bool = False
     is_journaled: bool = False

@@ -28,7 +28,7 @@ from zray.protocol.specs import ActorSpec, is_anonymous
 from zray.session.route_fields import RouteFields
 from zray.session.routes import DEAD, from_timer
 
-from .subscriptions import METHOD_STEM_BYTES, Row, await_leases, digest, stem_of
+from .subscriptions import Row, await_leases, digest, rows_of, stem_of
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -139,10 +139,7 @@ def forget(runtime: CoreWorker, identity: bytes, methods: Iterable[str]) -> None
     """Delete the rows and the queue of an address that has ended, before a creation reuses it."""
     queue, index = ChangeQueue(runtime, identity), Table(runtime, TOPICS_NAMESPACE)
     queue.remove(queue.read())
-    own = {digest(identity, each) for each in methods}
-    rows = [
-        key for key in index.keys(b"") if key[METHOD_STEM_BYTES // 2 : METHOD_STEM_BYTES] in own
-    ]
+    rows = rows_of(index, identity, methods)
     for key in rows:
         index.delete(key)
     if rows:

@@ -12,6 +12,7 @@ import hashlib
 import random
 import time
 from collections import deque
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.actor.handle import ActorMethod, _restore_weak_method
@@ -116,6 +117,13 @@ def stem_of(topic: bytes, subscriber: bytes, method: str, prefix: bytes | None) 
     """Return the start of the keys of a method's rows, for one prefix or for all."""
     stem = topic + digest(subscriber, method)
     return stem if prefix is None else stem + digest(prefix)
+
+
+def rows_of(table: Table, subscriber: bytes, methods: Iterable[str]) -> dict[bytes, str]:
+    """Return the method of each row of a single actor, by the row's key. This lists all topics."""
+    names = {digest(subscriber, each): each for each in methods}
+    found = ((key, names.get(key[_DIGEST_BYTES:METHOD_STEM_BYTES])) for key in table.keys(b""))
+    return {key: method for key, method in found if method is not None}
 
 
 def await_leases(runtime: CoreWorker) -> None:

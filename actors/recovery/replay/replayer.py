@@ -14,7 +14,7 @@ from zray import errors
 from zray.journal.checkpoints import Reply
 from zray.journal.journal_reader import JournalContents, JournaledCall
 from zray.protocol.limits import INLINE_BYTES_MAX
-from zray.protocol.method_names import MethodField, name_of
+from zray.protocol.method_names import STORE_SUBSCRIPTIONS, MethodField, name_of
 from zray.serialization import blob
 
 from ...actor_call import ActorCall
@@ -34,7 +34,7 @@ _UNREPLAYED = (
     "__zray_checkpoint__",
     "__zray_upgrade__",
     "__zray_upgrade_failure__",
-    "__zray_store_subscriptions__",
+    STORE_SUBSCRIPTIONS,
 )
 """The system calls whose outcome depends on more than the state. The journal has their effects."""
 
