@@ -14,7 +14,7 @@ Files:
     actor_call.py         an actor call in the process that runs it
     kept_calls.py         receives the calls that a node keeps for an exited caller
     values.py             loads arguments and encodes results
-    result_checksums.py   shows whether two attempts of a task have produced the same value
+    fingerprints.py       shows whether two attempts have produced the same value
     multiple_returns.py   splits a result into its `num_returns` values
     generators.py         runs generators and sends their items
     stream_items.py       keeps the items of a generator for a repeat of its call

@@ -94,6 +94,7 @@ class ExecutionContext(ABC):
         self.early_ready = EarlyReady(self.outbound)
         self.events = EventReporter(runtime)
         self.values = ValueIO(runtime)
+        self.fingerprints = self.values.fingerprints
         self.values.on_error = self.events.record_error
         self.streams = GeneratorRunner(self.values, self.outbound)
         self.main_thread = threading.get_ident()

@@ -19,7 +19,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import return_number
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
 
-from .result_checksums import extended
+from .fingerprints import extended
 from .tasks.cancellation import END, advance
 
 if TYPE_CHECKING:

@@ -36,7 +36,7 @@ from zray.serialization.plain_values import encode_for_gateway
 from zray.session.reference_counter import RefKey
 
 from . import load_failures
-from .result_checksums import ResultChecksums
+from .fingerprints import Fingerprints
 from .work_queue import TaskRange
 
 _loads = pickle.loads
@@ -114,7 +114,7 @@ class ValueIO:
         """An object was pinned since then. It may replace another, as new weights do."""
         self._credit: dict[tuple[bytes, int | str], int] = {}
         """The bytes that each caller accepts eagerly from each function (eager_results.py)."""
-        self.checksums = ResultChecksums(runtime)
+        self.fingerprints = Fingerprints(runtime)
         self._serials = itertools.count()
 
     def load_arguments(
@@ -455,7 +455,7 @@ class ValueIO:
     def make_item(self, value: Any, client: bytes, number: int) -> tuple[bytes, int]:
         """Encode an item of a task's generator, and return its checksum too."""
         encoded = blob.encode(value)
-        checksum = self.checksums.of_result(value, encoded)
+        checksum = self.fingerprints.of_result(value, encoded)
         return self._outcome_of(value, encoded, client, number, checksum=checksum), checksum
 
     def _outcome_of(
@@ -488,7 +488,7 @@ class ValueIO:
                 runtime.connection.welcome["in_cluster"],
             )
             if in_cluster and not checksum and work is not None and work.task_class.is_compared:
-                checksum = self.checksums.of_result(value, encoded)
+                checksum = self.fingerprints.of_result(value, encoded)
             attempt = attempt_id(process, next(self._serials), checksum)
             result = runtime.objects.write_result(
                 encoded, result_id, holder, nested_ids, attempt, push=is_wanted

@@ -39,7 +39,7 @@ VERSIONS = (
     ),
     Fault(
         "attempts: a checksum covers the ids in a pickle",
-        "actors/result_checksums.py",
+        "actors/fingerprints.py",
         "elif type(value) not in blob.PLAIN:",
         "elif False:",
         _LOST + "without_an_alarm",

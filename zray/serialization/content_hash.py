@@ -15,7 +15,7 @@ import marshal
 import pickle
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from enum import Enum
 from itertools import chain, compress, repeat
@@ -54,7 +54,9 @@ class _UnfoldsError(Exception):
     """The value is much larger as a tree than as a graph."""
 
 
-def content_hash(value: Any, of_handle: OfHandle, inband_bytes: int, nbytes: int) -> int:
+def content_hash(
+    value: Any, of_handle: OfHandle, inband_bytes: int, nbytes: int, opaque: Collection[int] = ()
+) -> int:
     """Return a hash of 64 bits. Raises what the value's reducers raise.
 
     Args:
@@ -65,9 +67,11 @@ def content_hash(value: Any, of_handle: OfHandle, inband_bytes: int, nbytes: int
         return xxh3_64_intdigest(_dumps(flat))
     slack = 1 << 14
     tree = _Walk(of_handle, _GROWTH_MAX * inband_bytes + slack, _GROWTH_MAX * nbytes + 64 * slack)
+    graph = _GraphWalk(of_handle, sys.maxsize, sys.maxsize)
+    tree.opaque = graph.opaque = opaque
     with suppress(_UnfoldsError, RecursionError):
         return tree.hash(value)
-    return _GraphWalk(of_handle, sys.maxsize, sys.maxsize).hash(value)
+    return graph.hash(value)
 
 
 def _dumps(value: Any) -> bytes:
@@ -99,6 +103,8 @@ def _flat(value: Any, depth: int) -> Any:
 class _Walk:
     """Visits a shared part once for each of its uses."""
 
+    opaque: Collection[int] = ()
+
     def __init__(self, of_handle: OfHandle, members_max: int, bytes_max: int) -> None:
         self._of_handle, self._members_left, self._bytes_left = of_handle, members_max, bytes_max
 
@@ -106,6 +112,10 @@ class _Walk:
         hashed, queue = xxh3_64(), deque([([value], 0)])
         while queue:
             members, depth = queue.popleft()
+            if self.opaque:
+                members = [
+                    type(each).__name__ if id(each) in self.opaque else each for each in members
+                ]
             distinct = dict.fromkeys(map(type, self._entering(members, depth)))
             if _ATOMS.issuperset(distinct) and (len(members) <= _FEW or {*distinct} <= _NUMBERS):
                 hashed.update(_dumps(members))
@@ -200,7 +210,10 @@ class _Walk:
             if kind.__module__ == "numpy" and kind in arrays.reducers:
                 return [sys.modules["numpy"].array(group)]  # They are scalars.
         reduce = reducers.by_value_pickler().dispatch_table.get(kind, _reduce)
-        return map(_with_items, map(reduce, group))
+        try:
+            return [*map(_with_items, map(reduce, group))]
+        except TypeError:
+            return ()
 
 
 class _GraphWalk(_Walk):

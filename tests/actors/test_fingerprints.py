@@ -4,13 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from zray.actors.result_checksums import ResultChecksums
+from zray.actors.fingerprints import Fingerprints
 
 
 def attempt(worker, *calls):
     """Submit tasks, and return what stands for the reference of each."""
     runtime = SimpleNamespace(hooks=SimpleNamespace(on_task=None), results={})
-    checksums = ResultChecksums(runtime)
+    checksums = Fingerprints(runtime)
     checksums.begin()
     for number, call in enumerate(calls, worker):
         runtime.hooks.on_task(number, call)
@@ -18,7 +18,7 @@ def attempt(worker, *calls):
     return [checksums._of_ref(SimpleNamespace(key=each, id=b"%d" % each)) for each in numbers]
 
 
-@pytest.mark.reaches("actors.result_checksums._REFS_MAX", 2)
+@pytest.mark.reaches("actors.fingerprints._REFS_MAX", 2)
 def test_a_forgotten_reference_counts_as_different():
     first, retry = attempt(10, "a", "b", "c"), attempt(20, "a", "b", "other")
     assert [one == other for one, other in zip(first, retry, strict=True)] == [False, True, False]

@@ -6,6 +6,7 @@ instead, or for the function and the arguments of its task.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from xxhash import xxh3_64, xxh3_64_intdigest
@@ -26,13 +27,21 @@ _REFS_MAX = knobs.raises(100_000)
 still pending, that result counts as different in each attempt."""
 
 
-class ResultChecksums:
+class Fingerprints:
     """Computes the checksums of one worker."""
 
     def __init__(self, runtime: CoreWorker) -> None:
         self._runtime = runtime
         self._of_refs: dict[int, int] | None = None
         """By task number, the checksums of the running task's references, if those count."""
+
+    def of(self, value: Any, *, opaque: Collection[int] = ()) -> int:
+        """Return the fingerprint of a value. It is never zero.
+
+        Args:
+            opaque: the id() of each object that counts only by its class, as a lock does.
+        """
+        return content_hash(value, self._of_handle, *_USUAL_SIZES, opaque) % COUNT_BOUND or 1
 
     def begin(self) -> None:
         """Count the references that a task with several results creates, until end().
