@@ -8,7 +8,7 @@ A turn changes its key's state only at its end. A checkpoint therefore has each 
 between two of its calls, whichever turns are waiting, and it lists the unfinished calls. The shard
 commits when it has nothing left to start, before a turn that Commits (recovery/commits.py) will not
 wait for, and before a running turn sends a task or an item. The error of a call that never starts
-depends on no state, so it waits for no commit.
+depends on no state, so it waits for no commit. If a turn blocks, the CommitWatchdog commits.
 
 A call without a key is one of zray's own, and runs as in any journaled actor.
 """
@@ -34,6 +34,7 @@ from zray.protocol.method_names import IF_EXISTS, KILL_KEY, UPGRADE, WATCH_KEY, 
 from zray.protocol.rows import ShardCounts
 from zray.supervision import ActorEnd
 
+from .. import current_task
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
 from ..methods.deadlocks import Deadlocks
@@ -44,6 +45,7 @@ from ..methods.instance import Instance
 from ..methods.mailbox import Mailbox, Reason, Skip
 from ..recovery import rng_state
 from ..recovery.attempts import call_id_of
+from ..recovery.commit_watchdog import CommitWatchdog
 from ..recovery.output_commit import restart_from_copies
 from ..recovery.recorded_clocks import monotonic as _now
 from ..recovery.recovery import Recovery
@@ -108,7 +110,9 @@ class ShardExecutor:
         self.timers = timers = KeyTimers(
             context.runtime, instance, store, fibers, parts.timers, self._add_local
         )
-        of_turns = context, parts, store, queue, fibers, calls, blame, timers
+        self.watchdog = CommitWatchdog(context, parts.commits, self._commit_overdue)
+        store.before_write = self.watchdog.reclaim
+        of_turns = context, parts, store, queue, fibers, calls, blame, timers, self.watchdog
         self.hooks = hooks = TurnHooks(*of_turns, self.commit, self._new_attempts)
         self.activations = activations = Activations(
             dispatcher, store, queue, fibers, timers, hooks.random, self._new_key
@@ -135,7 +139,7 @@ class ShardExecutor:
         activations.reactivate_all()
         store.executor = self
         store.subscriptions = KeySubscriptions(
-            context, instance, store, queue, fibers, calls, parts.commits
+            context, instance, store, queue, fibers, calls, parts.commits, self.watchdog
         )
         store.subscriptions.start()
 
@@ -350,14 +354,24 @@ class ShardExecutor:
 
     def commit(self, *, has_output: bool = False) -> None:
         """Commit the finished turns. With `has_output`, the running one sends something next."""
+        self.watchdog.reclaim()
         if not self.commits.is_dirty:
             return
         self.parts.replies.trim()
-        has_sent = self.parts.checkpointer.commit(has_output=has_output)
-        if has_sent:
-            self.hooks.idempotent_calls.has_unreported = True
-            if self.hub.loop is not None:  # The worker's other loop does this itself.
-                self.hub.at(_now() + _IDLE_S, self._report_finished)
+        if self.parts.checkpointer.commit(has_output=has_output):
+            self._on_calls_sent()
+
+    def _commit_overdue(self) -> None:
+        """Commit the finished turns in the watchdog's thread."""
+        current_task.local.set(self.instance.running)  # The checkpoint is no part of the turn.
+        if self.parts.checkpointer.commit():
+            self.hub.soon(self._on_calls_sent)
+        self.blame.record(self.fibers.turn)
+
+    def _on_calls_sent(self) -> None:
+        self.hooks.idempotent_calls.has_unreported = True
+        if self.hub.loop is not None:  # The worker's other loop does this itself.
+            self.hub.at(_now() + _IDLE_S, self._report_finished)
 
     def _report_finished(self) -> None:
         calls = self.hooks.idempotent_calls

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, Protocol
 
 from zray.client import global_state
@@ -77,6 +78,8 @@ class ShardStore(StateStore):
         self.instance_class = instance_class
         self.anchor = info.database
         self._rows = rows
+        self._thread = get_ident()
+        self.before_write: Callable[[], None] = lambda: None
         self._database = StateDatabase(
             info.journal_path + DATABASE_SUFFIX,
             self.anchor,
@@ -116,6 +119,8 @@ class ShardStore(StateStore):
         self._checkpointed_bytes += self._row_bytes + _ENTRY_BYTES * len(self._rows)
         if self._checkpointed_bytes < _FLUSH_BYTES_MIN:
             return
+        if get_ident() != self._thread:
+            return  # The watchdog commits, and the running turn may be reading the rows.
         pages = len(self._rows)
         if self.executor and len(self.executor.open_calls.unfinished) > _HOLES_PER_PAGE**2:
             holes = sum(row.startswith(HOLE) for row in self._rows)
@@ -165,6 +170,7 @@ class ShardStore(StateStore):
 
     def put(self, row: bytes, value: bytes | None) -> None:
         """Write a row. None deletes it."""
+        self.before_write()
         self._row_bytes += len(value or b"") - len(self._rows.get(row) or b"")
         self._rows[row] = value
         if value is None and row in self._new:
@@ -182,7 +188,7 @@ class ShardStore(StateStore):
         rows, first = self._rows, prefix + start
         recent = [
             (k[len(prefix) :], v)
-            for k, v in rows.items()
+            for k, v in rows.copy().items()  # The watchdog's commit may add rows.
             if k.startswith(prefix) and k >= first and v is not None
         ]
         older = (

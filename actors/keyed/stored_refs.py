@@ -95,8 +95,8 @@ class StoredRefs:
         for name, timer in self._listed(row).items():
             if timer is not None and timer_ref is not None:
                 refs[name] = timer_ref(timer)
-            elif name in self._live:
-                refs[name] = self._live[name][0]
+            elif (entry := self._live.get(name)) is not None:
+                refs[name] = entry[0]
             elif (data := self._store.read(RESULT + name)) is not None:
                 refs[name] = self._new_object(unpackb(data)[0])
         own = {name: ref.key for name, ref in refs.items() if isinstance(ref.key, int)}

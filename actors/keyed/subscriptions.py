@@ -35,6 +35,7 @@ from zray.topics.subscriptions import METHOD_STEM_BYTES, Row, await_leases, dige
 
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
+from ..recovery.commit_watchdog import CommitWatchdog
 from ..recovery.commits import Commits
 from ..recovery.recorded_clocks import monotonic as _now
 from .database import STATE, SUBSCRIPTION_DIGESTS, SUBSCRIPTIONS, slot_of
@@ -119,7 +120,9 @@ class KeySubscriptions(OwnShard):
         fibers: Fibers,
         open_calls: OpenCalls,
         commits: Commits,
+        watchdog: CommitWatchdog,
     ) -> None:
+        self._watchdog = watchdog
         self._context, self._instance, self._store = context, instance, store
         self._queue, self._fibers, self._open_calls = queue, fibers, open_calls
         self._commits = commits
@@ -226,9 +229,12 @@ class KeySubscriptions(OwnShard):
         self._unregister(rows)
 
     def finish_local_change(self) -> None:
+        self._watchdog.reclaim()
         if (turn := self._fibers.journaled_turn()) is not None:
             self._open_calls.open(turn)  # After a crash, the state must catch up with the row.
         self._commits.add()  # A background task has no turn that would commit.
+        if self._fibers.running is not None:
+            self._watchdog.lend()
         self._queue.run_soon()
         self._await_leases()
 

@@ -32,6 +32,7 @@ from ..methods.instance import Instance
 from ..recovery import put_checksums
 from ..recovery.attempt_log import AttemptLog, NewCall
 from ..recovery.attempts import Attempts
+from ..recovery.commit_watchdog import CommitWatchdog
 from ..recovery.components import Components
 from ..recovery.idempotency_keys import parent_id_of
 from ..recovery.idempotent_calls import IdempotentCalls
@@ -95,9 +96,11 @@ class TurnHooks:
         open_calls: OpenCalls,
         blame: Blame,
         timers: KeyTimers,
+        watchdog: CommitWatchdog,
         commit: Commit,
         new_attempts: Callable[[Turn], TurnAttempts],
     ) -> None:
+        self._watchdog = watchdog
         self._context, self._parts, self._queue = context, parts, queue
         self._fibers, self._open_calls, self._blame = fibers, open_calls, blame
         self._timers, self._commit, self._new_attempts = timers, commit, new_attempts
@@ -152,9 +155,9 @@ class TurnHooks:
         return False
 
     def track(self, ref: Any) -> None:
-        if self._parts.log.archive.nested is not None:
+        if get_ident() in self._parts.log.archive.nested:
             self._parts.recorder.track(ref)
-        elif self.inputs is not None:
+        elif get_ident() == self._thread and self.inputs is not None:
             self.inputs.append((ref.id, ref))
 
     def on_put(self, ref: Any, /) -> None:
@@ -298,6 +301,7 @@ class TurnHooks:
             return
         if not (needed := self._take_needed(effects, ref_keys)):
             return
+        self._watchdog.reclaim()
         for _route, call in needed:
             if call.number in effects.new_calls:
                 self._open_calls.open(turn)
@@ -316,6 +320,7 @@ class TurnHooks:
             self.release(turn, ref_keys)
             if self._hub.loop is None or not turn.may_park:
                 self.commit_now(turn)
+            self._watchdog.lend()
         elif turn.effects is not None:  # No other thread may write to the journal.
             self._parts.checkpointer.send_calls(self._take_needed(turn.effects, ref_keys))
 

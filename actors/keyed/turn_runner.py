@@ -36,6 +36,7 @@ from ..methods import exit_requests
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
 from ..recovery.attempt_log import warn_of_standing_calls
+from ..recovery.commit_watchdog import CommitWatchdog
 from ..recovery.components import Components
 from ..recovery.recorded_clocks import monotonic as _now
 from .activations import Activations
@@ -68,12 +69,14 @@ class TurnRunner:
         open_calls: OpenCalls,
         blame: Blame,
         timers: KeyTimers,
+        watchdog: CommitWatchdog,
         hooks: TurnHooks,
         activations: Activations,
         methods: KeyMethods,
         commit: Callable[[], None],
         notify_watches: Callable[[bytes, str, str], None],
     ) -> None:
+        self._watchdog = watchdog
         self._context, self._parts, self._store = context, parts, store
         self._queue, self._fibers, self._open_calls = queue, fibers, open_calls
         self._blame, self._timers, self._hooks = blame, timers, hooks
@@ -100,9 +103,10 @@ class TurnRunner:
         fibers = self._fibers
         if turn.is_finished:  # One of its tasks has outlived it.
             self._random.enter(turn.activation)
+            self._watchdog.lend()
             return
         commits = self._commits
-        if commits.is_dirty and not commits.may_wait_for(turn.target.method, is_interruptible=True):
+        if commits.is_dirty and not commits.may_wait_for(turn.target.method):
             fibers.turn = None  # The checkpoint is no part of the turn.
             self._commit()
             self._context.runtime.sender.flush()
@@ -118,8 +122,10 @@ class TurnRunner:
         if turn.fiber is None:
             turn.found = generators
         self.entered_at = _now()
+        self._watchdog.lend()
 
     def leave(self, turn: Turn) -> None:
+        self._watchdog.reclaim()
         self._random.leave(turn.activation)
         if current_task.main is not turn.running:
             return
@@ -257,6 +263,7 @@ class TurnRunner:
             if refusal is not None:
                 self._fail(turn, refusal)
                 return False
+        self._watchdog.reclaim()
         if turn.call_id in self._parts.attempts.earlier:
             attempts = self._hooks.attempts_of(turn)
             if (poison := attempts.begin(call)) is not None:
@@ -270,6 +277,7 @@ class TurnRunner:
         turn.is_deduplicated = deduplicator.is_holding
         if self._blame.suspects.is_watching:
             self._commits.add()  # A checkpoint lists the call before it waits.
+        self._watchdog.lend()
         if turn.was_active:
             self._activations.on_loaded(turn)
         return True
@@ -341,6 +349,7 @@ class TurnRunner:
 
     def _apply(self, turn: Turn, encoded: EncodedState | None) -> None:
         """Write the rows of a turn, or undo it if it has no new state."""
+        self._watchdog.reclaim()
         key, effects = turn.key, turn.effects
         if encoded is not None:
             if effects is not None and effects.timers:
@@ -372,6 +381,7 @@ class TurnRunner:
 
     def _finish(self, turn: Turn) -> None:
         """Hand a turn's replies and calls to the next checkpoint."""
+        self._watchdog.reclaim()
         effects, replies = turn.effects, turn.replies
         self._blame.in_thread.pop(turn, None)
         if turn.is_open or turn.record_count:

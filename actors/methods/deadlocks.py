@@ -70,8 +70,6 @@ class Deadlocks:
             arrived, self._arrived = self._arrived, []
         queued = {(each.client, each.number): each for each in self._dispatcher.waiting_calls()}
         running = {(c.client, c.number): h for h in self._running() for c in members_of(h.call)}
-        for holder in [*running.values()]:
-            running |= dict.fromkeys(holder.withheld, holder)
         passed = list[tuple[RunningCall, Sequence[Waiter]]]()
         for sender, (number, path) in arrived:
             call, own = queued.get((sender, number)), running.get((sender, number))

@@ -14,7 +14,7 @@ from zray.client.task_context import Execution
 from zray.session.reference_counter import RefKey
 
 from ..actor_call import ActorCall
-from .mailbox import CallId, Mailbox
+from .mailbox import Mailbox
 
 if TYPE_CHECKING:
     from .instance import Instance
@@ -45,8 +45,6 @@ class RunningCall:
         self.name = execution.name
         self.started_at = execution.started_at
         """The time.monotonic() of the start, or 0 until the call has taken its first step."""
-        self.withheld: Collection[CallId] = ()
-        """The finished calls whose replies wait for the end of this one."""
 
     @property
     def label(self) -> str:

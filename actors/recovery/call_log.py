@@ -105,6 +105,8 @@ class CallLog:
 
     def mark_sending(self) -> None:
         """Record that the running call must finish after a crash, even if its caller has died."""
+        if self.journal.before_append is not None:
+            self.journal.before_append()  # It may commit the earlier calls.
         for call in self.unlogged:
             self.pins.pin_arguments(call.arguments)
         self.pins.retain_created()

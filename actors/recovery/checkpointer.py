@@ -3,6 +3,10 @@
 commit() writes the checkpoint that withheld replies and calls wait for, and then releases them.
 Other checkpoints only shorten the log of an actor with recovery="replay".
 
+defer() is the group commit of a single actor. The next call changes the state in place, so the
+actor keeps a *snapshot* in memory. The next snapshot or checkpoint usually replaces it. The journal
+gets it only if that call blocks, or writes a record, which a later checkpoint would supersede.
+
 A checkpoint depends on earlier records: the deduplication table, code and archived objects. Writing
 this *preamble* each time would be wasteful for an actor that checkpoints on every call. So the
 journal's start moves, and the preamble is written again, only after enough stale data has built up.
@@ -14,12 +18,11 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from zray import errors
-from zray.client.core_worker import CoreWorker
 from zray.journal import journal_reader
-from zray.journal.checkpoints import Checkpoint, Origin, Submission, TimerRecord
+from zray.journal.checkpoints import AttemptRecord, Checkpoint, Origin, Submission, TimerRecord
 from zray.protocol import knobs
 from zray.protocol.ids import ObjectId
 from zray.protocol.method_names import SHARD_CODE
@@ -31,8 +34,10 @@ from zray.serialization.instance_state import EncodedState
 from zray.serialization.module_sources import imported
 from zray.session.routes import HeldCall
 
+from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
+from .commit_watchdog import CommitWatchdog
 from .durability import abort_actor
 from .fencing import FencingToken
 from .object_archive import Ref
@@ -59,14 +64,25 @@ _SMALL_STATE_BYTES = 1 << 20
 _STALE_BYTES = knobs.tunes(64 << 10, tiny=2 << 10)
 _STALE_RATIO = 3
 """The start moves if the live records exceed this size, and this multiple of the preamble."""
+_SNAPSHOT_BYTES_MAX = knobs.tunes(64 << 20, tiny=256)
+"""A larger state is written after each call, because a snapshot doubles its memory."""
 _now = time.monotonic
+
+
+class _Snapshot(NamedTuple):
+    """A checkpoint that the journal does not have yet."""
+
+    header: Checkpoint
+    state: bytes
+    call_count: int
+    """The length of CallLog.unlogged at that time."""
 
 
 class Checkpointer:
     """Saves the state, the RNG state and the unconfirmed replies and calls of one actor."""
 
-    def __init__(self, runtime: CoreWorker, instance: Instance, parts: Components) -> None:
-        self._runtime = runtime
+    def __init__(self, context: ExecutionContext, instance: Instance, parts: Components) -> None:
+        self._runtime = runtime = context.runtime
         self._instance = instance
         self._commits = parts.commits
         self._log = parts.log
@@ -97,6 +113,13 @@ class Checkpointer:
         self._preamble_bytes: int | None = None
         """None until this incarnation has written a preamble."""
         self._origin_key: tuple[object, ...] = ()
+        self.watchdog = CommitWatchdog(context, parts.commits, self._write_snapshot)
+        self._snapshot: _Snapshot | None = None
+        self._protected: set[ObjectId] | None = None
+        """The objects of the last checkpoint, or None if no snapshot can follow that."""
+        self._takes_snapshots = not parts.log.is_replayed and SHARD_CODE not in spec.methods
+        if self._takes_snapshots:
+            parts.log.journal.before_append = self.watchdog.commit_if_lent
 
     @property
     def _version(self) -> ClassVersion:
@@ -111,6 +134,7 @@ class Checkpointer:
         Args:
             has_output: the caller will send something itself that depends on this commit.
         """
+        self.watchdog.reclaim()
         commits = self._commits
         if not commits.is_dirty or self._log.interrupted:
             return False  # The last of the interrupted calls commits.
@@ -161,6 +185,53 @@ class Checkpointer:
         self._log.interactions.reset()
         self._commits.release_replies()
 
+    # -- Snapshots -------------------------------------------------------------------------------
+
+    def defer(self) -> None:
+        """Let the dirty calls share the next call's checkpoint if possible, or else commit them."""
+        started_at = _now()
+        if (snapshot := self._take_snapshot()) is None:
+            self.commit()
+            return
+        self._snapshot = snapshot
+        self._commits.record_delay(_now() - started_at)
+        self.watchdog.lend()
+
+    def _take_snapshot(self) -> _Snapshot | None:
+        """Return None if a checkpoint would have to protect more than the last one has."""
+        log, outgoing = self._log, self._outgoing
+        if (
+            self._protected is None
+            or log.interrupted
+            or outgoing.calls.pending
+            or outgoing.attempts.earlier.is_changed
+            or self._origin_key != (self._version, imported.changes)
+            or (encoded := self.encode()) is None
+        ):
+            return None
+        timers, timer_refs = self._timers.records()
+        refs = [*encoded.refs, *timer_refs, *self._deduplicator.refs()]
+        if refs and not self._protected.issuperset(ref.id for ref in refs):
+            return None
+        self._deduplicator.table.write_update()
+        if len(stored_code.used) != log.archive.code.count:
+            log.archive.write_code()
+        header = self._header(None, [], timers, None, is_complete=False)
+        return _Snapshot(header, b"".join(encoded.parts), len(log.unlogged))
+
+    def _write_snapshot(self) -> None:
+        """Commit the calls of the snapshot, while a later one may be running (any thread)."""
+        snapshot = self._snapshot
+        assert snapshot is not None
+        record = snapshot.header.header() + snapshot.state
+        self._log.journal.append(journal_reader.CHECKPOINT, record)
+        if self._durability is not None:  # The SyncGate of a shared worker may have moved on.
+            self._durability.sync()
+        self._snapshot = None
+        del self._log.unlogged[: snapshot.call_count]
+        self._commits.on_snapshot_written()
+        self._runtime.timers.arm_late()
+
     # -- Checkpoints that only shorten the log ---------------------------------------------------
 
     def write_if_due(self) -> None:
@@ -198,6 +269,7 @@ class Checkpointer:
     # -- One checkpoint --------------------------------------------------------------------------
 
     def _write(self, encoded: EncodedState, started_at: float) -> None:
+        self.watchdog.reclaim()
         log = self._log
         # No journal holds 2**36 calls without a checkpoint.
         if self._commits.completed > _CALLS_MAX:
@@ -275,22 +347,11 @@ class Checkpointer:
         log.pins.replicate([ref.id for ref in refs])
         if self._runtime.session.outbox.calls:
             self._runtime.sender.flush()  # The node must know every object that the journal names.
-        header = Checkpoint(
-            self._commits.completed,
-            self._instance.mailbox.last_numbers,
-            self._commits.unconfirmed,
-            self.rng.dump(always=moves_start),
-            log.interactions.has_interacted(),
-            origin,
-            pending,
-            timers,
-            late=self._instance.mailbox.late_numbers(),
-            attempts=self._outgoing.attempts.checkpoint(always=moves_start),
-            transient=[*self._instance.transient.substitutes],
-            expired=self._replies.expired,
-            shard=store_of(self._instance.value).record(),
-            clock=self._timers.clock.mark() if self._timers.clock.is_used else None,
-        ).header()
+        attempts = self._outgoing.attempts.checkpoint(always=moves_start)
+        header = self._header(origin, pending, timers, attempts, is_complete=moves_start).header()
+        self._snapshot = self._protected = None
+        if self._takes_snapshots and not pending and encoded.nbytes <= _SNAPSHOT_BYTES_MAX:
+            self._protected = {ref.id for ref in refs}
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])
         else:
@@ -299,6 +360,33 @@ class Checkpointer:
             self._preamble_bytes = offset - begin
             journal.start_at(begin)
         return arguments
+
+    def _header(
+        self,
+        origin: Origin | None,
+        pending: list[Submission],
+        timers: list[TimerRecord],
+        attempts: list[AttemptRecord] | None,
+        *,
+        is_complete: bool,
+    ) -> Checkpoint:
+        unwritten_rng = b"" if self._snapshot is None else self._snapshot.header.rng_state
+        return Checkpoint(
+            self._commits.completed,
+            {**self._instance.mailbox.last_numbers},
+            self._commits.unconfirmed,
+            self.rng.dump(always=is_complete) or unwritten_rng,
+            self._log.interactions.has_interacted(),
+            origin,
+            pending,
+            timers,
+            late=self._instance.mailbox.late_numbers(),
+            attempts=attempts,
+            transient=[*self._instance.transient.substitutes],
+            expired=self._replies.expired,
+            shard=store_of(self._instance.value).record(),
+            clock=self._timers.clock.mark() if self._timers.clock.is_used else None,
+        )
 
     def _references(self, state_refs: list[Ref]) -> tuple[list[Submission], list[Ref]]:
         """Return the submissions without an outcome, and all objects that a restart needs."""

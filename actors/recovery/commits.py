@@ -11,8 +11,10 @@ continues across incarnations. It commits in one of two ways:
   take_calls_ahead() makes an exception.
 
 One checkpoint commits all calls since the last one (group commit), and may_wait_for() decides
-whether it waits for one more. A reply stays *unconfirmed* until it has left the process. Each
-checkpoint has those replies, so that a caller which asks again after a crash gets the same ones.
+whether it waits for one more. If that call blocks, commit_watchdog.py commits without it.
+
+A reply stays *unconfirmed* until it has left the process. Each checkpoint has those replies, so
+that a caller which asks again after a crash gets the same ones.
 
 This state machine has no clock and no file. The journal's cells (zray/journal/cells.py) are shared
 memory that outlives the worker, and no other code of a worker writes them. JournaledExecutor and
@@ -24,6 +26,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
+from math import inf
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from zray.journal.cells import (
@@ -106,8 +109,9 @@ class Commits:
         """The numbers of the calls in the outbox that unfinished turns wait for."""
         self._digests = array("I")
         """The checksums of the results that no record has yet."""
-        self.commit_s = 0.0
-        """The duration of the last commit, which the I/O layer measures."""
+        self.commit_s = -inf
+        """The duration of the last commit, which the I/O layer measures. The first commit waits for
+        no call, because it ends the recovery, which only the actor's own thread may do."""
         self._delayed_s = 0.0
         self._peak_s: dict[MethodField, float] = {}
         running = journal.cells[RUNNING]
@@ -206,18 +210,13 @@ class Commits:
             self._peak_s.clear()
         self._peak_s[method] = took_s if took_s > peak_s else peak_s
 
-    def may_wait_for(self, method: MethodField, is_interruptible: bool = False) -> bool:
-        """Return whether a run of this method may share the checkpoint of the dirty calls.
+    def record_delay(self, took_s: float) -> None:
+        self._delayed_s += took_s
 
-        Args:
-            is_interruptible: whether a checkpoint can be written while the method waits, as in a
-                shard. Only then is it safe to bet on a method that is merely quicker than a commit.
-        """
-        if not is_interruptible and self.completed - self._journal.cells[DONE] >= BATCH_MAX:
-            return False
-        commit_s = self.commit_s if is_interruptible else 0.0
-        is_quick = self._peak_s.get(method, 1.0) < _QUICK_S + commit_s
-        return is_quick and self._delayed_s < _DELAY_S + 2 * commit_s
+    def may_wait_for(self, method: MethodField) -> bool:
+        """Return whether a run of this method may share the checkpoint of the dirty calls."""
+        is_quick = self._peak_s.get(method, 1.0) < _QUICK_S + self.commit_s
+        return is_quick and self._delayed_s < _DELAY_S + 2 * self.commit_s
 
     # -- Checkpoints -------------------------------------------------------------------------------
 
@@ -237,6 +236,12 @@ class Commits:
         self.checkpointed = self.completed
         del self._digests[:]
         self.release_replies()
+
+    def on_snapshot_written(self) -> None:
+        """Commit all finished calls, and leave the cells of the running one alone (any thread)."""
+        self._journal.cells[DONE] = self.completed
+        self.send(self.withheld)
+        self.withheld, self.is_dirty = [], False
 
     def release_replies(self) -> None:
         """Send the withheld replies. Without a checkpoint, the journal must say why it has none."""

@@ -112,7 +112,7 @@ class Components:
             outgoing,
             lambda: is_actor_thread() and current_task.current() is instance.running,
         )
-        self.checkpointer = checkpointer = Checkpointer(runtime, instance, self)
+        self.checkpointer = checkpointer = Checkpointer(context, instance, self)
         self.determinants = DeterminantLog(log, checkpointer, attempts)
         self.recorder = InteractionLog(
             context,

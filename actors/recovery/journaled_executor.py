@@ -8,7 +8,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from math import inf
 from sys import modules
 from typing import TYPE_CHECKING
 
@@ -22,7 +21,7 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
-from ..methods.executor import NotQuiescentError, RunningCall
+from ..methods.executor import NotQuiescentError
 from ..methods.instance import Instance
 from ..methods.plain_executor import PlainExecutor
 from ..methods.unfinished_work import finish_tasks, warn_of_cancelled
@@ -31,6 +30,7 @@ from ..telemetry.events import CoalescedSpan
 from .attempts import call_id_of
 from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX
 from .checksums import ChecksummedValues
+from .commits import BATCH_MAX
 from .deduplication import PLAIN
 from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
 
@@ -178,12 +178,15 @@ class JournaledExecutor(PlainExecutor):
             tracker.unreplayable + (NUMPY_RNG_MODULE in modules) + (TORCH_RNG_MODULE in modules)
         )
         is_replayable = count == tracker.baseline
+        if commits.is_dirty:
+            self._checkpointer.watchdog.reclaim()
         commits.finish(replies, digest, is_replayable)
         replies.clear()
-        if commits.is_dirty and not (is_replayable and self._shares_checkpoint(call)):
-            if self._has_submitted():  # It may wait for a call that needs a withheld reply.
-                commits.record_run(call.target.method, inf)
-            self._checkpointer.commit()
+        if commits.is_dirty:
+            if is_replayable and self._shares_checkpoint(call):
+                self._checkpointer.defer()
+            else:
+                self._checkpointer.commit()
 
     def _may_run_again(self, items: StreamItems) -> bool:
         return not self._has_submitted() and items.may_run_again(self._encode_state)
@@ -208,7 +211,7 @@ class JournaledExecutor(PlainExecutor):
         method = call.method if type(call.method) is str else call.target.method
         self._commits.record_run(method, now - log.started_at)
         log.started_at = now
-        if not log.queue:
+        if not log.queue or self._commits.completed - self._commits.checkpointed >= BATCH_MAX:
             return False
         following, policy_of = log.queue[0], self._instance.mailbox.policy_of
         if policy_of and (policy := policy_of(following)) and policy.batch_size:
@@ -241,6 +244,7 @@ class JournaledExecutor(PlainExecutor):
         self._finish_skipped(())
 
     def _finish_skipped(self, replies: Sequence[Reply]) -> None:
+        self._checkpointer.watchdog.reclaim()
         self._log.skip()
         self._commits.skip(replies, is_logged=self._log.is_replayed)
         self._checkpointer.commit()
@@ -259,12 +263,6 @@ class JournaledExecutor(PlainExecutor):
         return bool(replies)
 
     # -- The Executor protocol -------------------------------------------------------------------
-
-    def running(self, instance: Instance, /) -> list[RunningCall]:
-        calls = super().running(instance)
-        for each in calls:
-            each.withheld = [(client, number) for client, number, *_ in [*self._commits.withheld]]
-        return calls
 
     def has_run(self, call: ActorCall, /) -> bool:
         return self._deduplicator.has_run(call)

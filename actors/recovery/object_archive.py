@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
+from threading import get_ident
 from typing import Any
 
 from zray import errors
@@ -38,8 +39,8 @@ class ObjectArchive:
         self._runtime, self._journal, self._is_durable = runtime, journal, is_durable
         self.code = stored_code.Copy()
         self.written: set[ObjectId] = set()
-        self.nested: list[Ref] | None = None
-        """While an object is inspected, this collects the references that it contains."""
+        self.nested: dict[int, list[Ref]] = {}
+        """The references inside the object that is being inspected, by the inspecting thread."""
         self._awaited: set[ObjectId] = set()
 
     def forget(self) -> None:
@@ -100,7 +101,7 @@ class ObjectArchive:
         return [wanted[ref_key] for ref_key in existing]
 
     def _nested_in(self, ref: Ref) -> list[Ref]:
-        self.nested = nested = list[Ref]()
+        self.nested[get_ident()] = nested = list[Ref]()
         try:
             data = self._runtime.objects.read_encoded(ref.key)
             if data[0] != outcome.ERROR:
@@ -108,7 +109,7 @@ class ObjectArchive:
                 with contextlib.suppress(errors.SerializationError):
                     blob.decode(data)
         finally:
-            self.nested = None
+            del self.nested[get_ident()]
         return nested
 
     def write(self, refs: Iterable[Ref]) -> None:

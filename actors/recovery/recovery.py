@@ -204,6 +204,7 @@ class Recovery:
         return call.number <= self.parts.replies.expired.get(call.client, -1)
 
     def answer(self, reply: Reply) -> None:
+        self.parts.checkpointer.watchdog.commit_if_lent()
         self.commits.answer([reply])
 
     def owns_timer(self, timer: Timer) -> bool:
@@ -243,6 +244,7 @@ class Recovery:
             self.mark_unreplayable()
 
     def suspend_journal(self) -> None:
+        self.parts.checkpointer.watchdog.commit_if_lent()
         if self.parts.durability is not None:
             self.parts.durability.sync()
         self.log.journal.suspend()

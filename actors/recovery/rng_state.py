@@ -49,8 +49,10 @@ def _library_states() -> tuple[Any, list[bytes]]:
 
 def _torch_states() -> list[bytes]:
     torch: Any = modules.get("torch")
-    if TORCH_RNG_MODULE not in modules or not hasattr(torch, "cuda"):  # Its import is incomplete.
-        return []
+    if TORCH_RNG_MODULE not in modules or not (
+        hasattr(torch, "cuda") and hasattr(torch, "get_rng_state")
+    ):
+        return []  # Its import is incomplete.
     on_devices = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else ()
     return [each.numpy().tobytes() for each in (torch.get_rng_state(), *on_devices)]
 
@@ -170,7 +172,7 @@ class RngWatch:
 
 
 def _view(address: int, nbytes: int) -> memoryview:
-    import ctypes  # Only shards need it.
+    import ctypes  # Only actors with frequent checkpoints need it.
 
     return memoryview((ctypes.c_char * nbytes).from_address(address)).cast("B").toreadonly()
 
@@ -179,17 +181,23 @@ class RngChanges:
     """Dumps the generators only if they have changed, because some actors checkpoint every call."""
 
     def __init__(self) -> None:
-        self._seen: tuple[Any, ...] = ()
+        self._last = b""
+        self._watch: RngWatch | None = None
+        self._is_watched = False
+        """Whether the watch would notice any change since the last dump."""
 
     def dump(self, *, always: bool) -> bytes:
         """Return dump_rng_state(), or b"" if the previous call has returned the same."""
-        libraries = b""
-        if NUMPY_RNG_MODULE in modules or TORCH_RNG_MODULE in modules:
-            libraries = pickle.dumps(_library_states(), 5)
-        seen, self._seen = self._seen, (random.getstate(), libraries)
-        if not always and seen == self._seen:
+        if always:
+            self._last, self._is_watched = dump_rng_state(), False
+            return self._last
+        watch = self._watch = self._watch or RngWatch()
+        if self._is_watched and not watch.has_changed():
             return b""
-        return dump_rng_state()
+        watch.reset()
+        last, self._last = self._last, dump_rng_state()
+        self._is_watched = last == self._last and not has_cached_gaussian(last)
+        return b"" if last == self._last else self._last
 
 
 class RngState:

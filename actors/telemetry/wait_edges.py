@@ -56,8 +56,6 @@ class WaitEdges:
             for running in instance.executor.running(instance):
                 if any((each.client, each.number) == identity for each in members_of(running.call)):
                     return self._of_running(running)
-                if identity in running.withheld:
-                    return {"calls": [[id_of(running.call)]]}
         for call in queued:
             if (call.client, call.number) == identity and not call.is_answered:
                 options = [[call.actor]] if call.actor in creating else self._of_queued(call)

@@ -341,13 +341,6 @@ DURABLE = (
         _CYCLES + "has_left_before_its_wait",
     ),
     Fault(
-        "commits: a reply waits for a method that may need it",
-        "actors/recovery/journaled_executor.py",
-        "commits.record_run(call.target.method, inf)",
-        "pass",
-        _CYCLES + "does_not_wait_for_a_later",
-    ),
-    Fault(
         "commits: a receiver forgets a call whose answer the sender's replica lacks",
         "actors/recovery/outgoing_calls.py",
         "_output_commit.replicated_commit)",

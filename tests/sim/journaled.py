@@ -186,6 +186,9 @@ class _Runtime(AllParts):
     def set_alarm(self, _callback: Any, _at: float) -> None:
         """Do nothing. test_dead_callers.py has the scenarios of a worker's alarms."""
 
+    def arm_late(self) -> None:
+        """Do nothing. The model flushes after each step."""
+
     def hand_over(self, *_ending: Any, **_more: Any) -> None:
         """Do nothing. tests/property/test_kept_calls_machine.py has the model of a handover."""
 

@@ -150,6 +150,8 @@ class Journal:
     """
 
     magic = _MAGIC
+    before_append: Callable[[], None] | None = None
+    """Appends a deferred record, which must precede the next one."""
 
     def __init__(self, path: str, *, create: bool) -> None:
         self.path = path
@@ -214,6 +216,8 @@ class Journal:
         Raises:
             OSError: the disk is full. The journal is unchanged.
         """
+        if self.before_append is not None:
+            self.before_append()
         begin, nbytes = self._end, len(data)
         at = begin - self._base
         end = at + _HEADER_BYTES + nbytes
@@ -229,6 +233,8 @@ class Journal:
 
     def append_parts(self, kind: int, parts: Sequence[bytes | memoryview]) -> int:
         """Do as append() does, for data in buffers that are too large to concatenate."""
+        if self.before_append is not None:
+            self.before_append()
         begin, nbytes, checksum = self._end, sum(map(len, parts)), kind
         self._reserve(begin, _HEADER_BYTES + nbytes)
         for part in parts:

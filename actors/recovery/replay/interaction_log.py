@@ -27,6 +27,7 @@ import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
+from threading import get_ident
 from typing import Any
 from zlib import crc32
 
@@ -124,11 +125,9 @@ class InteractionLog:
         self.before_output()
 
     def track(self, ref: Ref) -> None:
-        if not self._is_actor_thread():
-            return
-        if self._archive.nested is not None:
-            self._archive.nested.append(ref)
-        elif self._pins.is_replaying or self._log.commits.is_in_call:
+        if (nested := self._archive.nested.get(get_ident())) is not None:
+            nested.append(ref)
+        elif self._is_actor_thread() and (self._pins.is_replaying or self._log.commits.is_in_call):
             self._pins.created.append(weakref.ref(ref))
             self._tracker.baseline += self._log.is_replayed
 

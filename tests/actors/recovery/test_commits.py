@@ -9,7 +9,7 @@ import pytest
 
 from tests.house.sources import python_files
 from zray.actors.actor_call import ActorCall
-from zray.actors.recovery.commits import BATCH_MAX, Commits
+from zray.actors.recovery.commits import Commits
 from zray.actors.recovery.journaled_executor import JournaledExecutor
 from zray.journal.cells import DONE
 
@@ -79,33 +79,21 @@ def test_the_outbox_stays_closed_until_the_checkpoint():
     assert commits.take_outbox() == [journaled]
 
 
-@pytest.mark.parametrize("is_interruptible", [False, True])
-def test_a_commit_waits_only_for_quick_methods_and_not_for_ever(is_interruptible):
-    def waits_for(method):
-        return commits.may_wait_for(method, is_interruptible=is_interruptible)
-
+def test_a_commit_waits_only_for_quick_methods_and_not_for_ever():
     commits = new_commits()
+    waits_for = commits.may_wait_for
     commits.commit_s = 0.002
     for method, took_s in (("quick", 0.0001), ("medium", 0.001), ("slow", 0.005)):
         commits.record_run(method, took_s)
     answers = [waits_for(each) for each in ("quick", "medium", "slow", "unknown")]
-    assert answers == [True, is_interruptible, False, False]
+    assert answers == [True, True, False, False]
     commits.on_checkpoint()
     group_len = 0
     while waits_for("quick"):
         commits.add()
         commits.record_run("quick", 0.0001)
         group_len += 1
-    assert group_len == pytest.approx(140, abs=1) if is_interruptible else group_len == BATCH_MAX
-
-
-@pytest.mark.parametrize(("batch_size", "is_shared"), [(0, True), (4, False)])
-def test_a_reply_waits_for_a_quick_call_but_not_for_a_batch(batch_size, is_shared):
-    instance, parts = Mock(), Mock(commits=Mock(may_wait_for=Mock(return_value=True)))
-    instance.mailbox.policy_of.return_value.batch_size = batch_size
-    call = ActorCall(b"caller", 0, b"actor", 2, "add", 1, b"")
-    parts.log.started_at, parts.log.queue = 0.0, [call]
-    assert JournaledExecutor(Mock(), instance, Mock(), parts)._shares_checkpoint(call) is is_shared
+    assert group_len == pytest.approx(140, abs=1)
 
 
 def test_the_next_incarnation_learns_what_the_last_one_was_doing():
@@ -130,3 +118,15 @@ def test_no_other_code_of_a_worker_touches_the_progress_cells():
         if isinstance(node, ast.Attribute) and node.attr == "cells"
     }
     assert users == {"commits.py"}
+
+
+@pytest.mark.parametrize(("batch_size", "is_shared"), [(0, True), (4, False)])
+def test_a_reply_waits_for_a_quick_call_but_not_for_a_batch(batch_size, is_shared):
+    instance, parts = (
+        Mock(),
+        Mock(commits=Mock(may_wait_for=Mock(return_value=True), completed=1, checkpointed=0)),
+    )
+    instance.mailbox.policy_of.return_value.batch_size = batch_size
+    call = ActorCall(b"caller", 0, b"actor", 2, "add", 1, b"")
+    parts.log.started_at, parts.log.queue = 0.0, [call]
+    assert JournaledExecutor(Mock(), instance, Mock(), parts)._shares_checkpoint(call) is is_shared

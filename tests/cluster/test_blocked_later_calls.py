@@ -1,0 +1,103 @@
+"""The reply of a finished call does not wait for a later call that blocks."""
+
+import asyncio
+import os
+import random
+import time
+
+import numpy as np
+import pytest
+
+import zray
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("node")]
+
+
+@zray.remote(num_cpus=0)
+def opened(gate):
+    wait_until(lambda: os.path.exists(gate))
+
+
+class Orders:
+    def __init__(self, _key=None):
+        self.counts, self.draws = np.zeros(1), []
+
+    def place(self, how="", gate=""):
+        """Count a call in place. With a gate, block until that exists."""
+        self.counts += 1
+        if how == "draw":
+            self.draws.append(random.random())
+        if how == "get":
+            zray.get(opened.remote(gate))
+        while gate and not os.path.exists(gate):
+            if how != "compute":
+                time.sleep(0.005)
+        return int(self.counts[0])
+
+    def pause(self, gate):
+        gate.with_suffix(".begun").touch()
+        wait_until(lambda: os.path.exists(gate))
+
+    def read(self):
+        return os.getpid(), self.draws
+
+
+class AsyncOrders(Orders):
+    async def place(self, how="", gate=""):
+        while how == "await" and not os.path.exists(gate):
+            await asyncio.sleep(0.005)
+        return super().place(how, gate)
+
+
+def create(kind, cls, tmp_path):
+    options = {"name": tmp_path.name, "num_cpus": 0}
+    if "durable" in kind:
+        options["durable"] = str(tmp_path / "state")
+    if "keys" in kind:
+        keys = zray.KeyedActors(cls, shards=1, **options)
+        return keys["first"], keys["second"]
+    if kind == "shared":
+        options["isolation"] = "shared"
+    actor = zray.remote(recovery="state", max_restarts=-1)(cls).options(**options).remote()
+    return actor, actor
+
+
+@pytest.mark.parametrize(
+    ("kind", "cls", "how"),
+    [
+        ("single", Orders, "get"),
+        ("single", Orders, "compute"),
+        ("single", AsyncOrders, "await"),
+        ("shared", Orders, "sleep"),
+        ("durable", Orders, "sleep"),
+        ("keys", Orders, "compute"),
+        ("keys", AsyncOrders, "sleep"),
+        ("durable keys", Orders, "sleep"),
+    ],
+)
+def test_the_reply_arrives_and_a_crash_keeps_its_call(kind, cls, how, tmp_path):
+    first, second = create(kind, cls, tmp_path)
+    for attempt in range(3):
+        start, gate = tmp_path / f"start{attempt}", tmp_path / f"gate{attempt}"
+        pid, _draws = zray.get(first.read.remote())
+        other = zray.get(second.place.remote())
+        count = zray.get([first.place.remote() for _ in range(300)])[-1]
+        second.pause.remote(start)
+        wait_until(start.with_suffix(".begun").exists)
+        if first is second:  # The next snapshot replaces the one with this draw.
+            first.place.remote(), first.place.remote("draw")
+            count += 2
+        quick, blocked = first.place.remote(), second.place.remote(how, str(gate))
+        zray.wait([blocked], timeout=0.05)  # This sends the calls.
+        start.touch()
+        try:
+            assert zray.get(quick, timeout=10) == count + 1
+            if attempt:
+                os.kill(pid, 9)
+        finally:
+            gate.touch()
+        assert zray.get(blocked) == (count + 2 if first is second else other + 1)
+        assert zray.get(first.place.remote("draw")) == count + 2 + (first is second)
+    _pid, draws = zray.get(first.read.remote())
+    assert len({*draws}) == len(draws)
