@@ -16,15 +16,15 @@ from zray.protocol.ids import return_number, task_number_of
 from zray.protocol.method_names import MethodField
 from zray.serialization.instance_state import EncodedState
 
-Encode = Callable[[Any, bytes, int, MethodField], tuple[bytes, list[Any]]]
-"""Returns the outcome of a value, and references to the objects that it is or contains."""
+Encode = Callable[[Any, bytes, int, MethodField], tuple[bytes, list[Any], int]]
+"""Returns a value's outcome, references to the objects that it is or contains, and its size."""
 
 
 class StreamItems:
     """The items of one call with an idempotency key."""
 
-    def __init__(self, encode: Encode, size_of: Callable[[bytes], int], bytes_max: int) -> None:
-        self._encode, self._size_of, self._bytes_max = encode, size_of, bytes_max
+    def __init__(self, encode: Encode, bytes_max: int) -> None:
+        self._encode, self._bytes_max = encode, bytes_max
         self.outcomes: list[bytes] = []
         self._refs: list[Any] = []
         self._nbytes = 0
@@ -37,13 +37,13 @@ class StreamItems:
         return self._nbytes > self._bytes_max
 
     def make_outcome(self, value: Any, client: bytes, number: int, method: MethodField) -> bytes:
-        result, refs = self._encode(value, client, number, method)
+        result, refs, nbytes = self._encode(value, client, number, method)
         # After a retry for retry_exceptions, the consumer keeps the first items too.
         is_next = number == return_number(task_number_of(number), len(self.outcomes) + 1)
         if is_next and not self.is_too_large:
             self.outcomes.append(result)
             self._refs += refs
-            self._nbytes += self._size_of(result)
+            self._nbytes += nbytes
             if self._nbytes > self._bytes_max:
                 self.outcomes, self._refs = [], []
         return result

@@ -277,8 +277,8 @@ class WorkerLoop(Worker):
             lambda: not (self._is_graceful_exit and runtime.session.is_needed)
         )
         is_task_worker = self._is_graceful_exit and self.context.journaled is None
-        if is_task_worker and self.idempotent_calls.has_unreported:
-            self.idempotent_calls.report_finished()  # It may never have been idle.
+        if is_task_worker:
+            self.idempotent_calls.report_before_exit()
         if is_blocked:
             runtime.sender.notify(messages.Unblocked())
         events.span.close(time.monotonic())
@@ -510,6 +510,8 @@ class WorkerLoop(Worker):
             self.actors.deadlocks.on_probes(sender, message)
         elif isinstance(message, messages.ResultCredit):
             self.context.values.set_credit(sender, message)
+        elif isinstance(message, messages.Receipt):
+            self.idempotent_calls.on_receipt(sender, message)
         elif isinstance(message, messages.ConsumerDied):
             self.context.outbound.consumed(message.consumer, message.number, -1, has_died=True)
         elif isinstance(message, messages.Gone):

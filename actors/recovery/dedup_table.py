@@ -1,13 +1,15 @@
 """The deduplication table: the outcomes of an actor's calls that may be repeated.
 
 A call with an idempotency key (idempotency_keys.py) is kept until its parent has finished for good.
-If any process repeats the call, it is answered from the table. Arguments are not compared. If a
-retried parent calls a different method than before, its calls from there on count as new.
+If any process repeats the call, it is answered from the table. A task's calls are matched by their
+fingerprints (call_matching.py). A journaled sender matches its calls itself, and gives a repeat the
+position of the first call.
 
-No such parent is forgotten, because it may still repeat its calls. The object store spills the
-large outcomes to disk. But one task may read a gigabyte a minute, so beyond a limit its oldest
-outcomes give way to a *low-water mark*: the last position in each lane whose outcome is gone. A
-repeat of such a call fails, and does not run.
+No such parent is forgotten, because it may still repeat its calls. But one task may read a gigabyte
+a minute, so the table has one bound, and evicts from the parent that uses most (max-min fairness).
+Large and small entries can each claim half of the bound. A task's large entry leaves a *tombstone*
+with its claims. Any other gives way to a *low-water mark*: the last position in each lane whose
+outcome is gone. A repeat of an evicted call fails, and does not run.
 
 The journal has the table up to some call, and a replay rebuilds the later entries. So most calls
 need no record of their own.
@@ -15,41 +17,54 @@ need no record of their own.
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import islice
-from typing import Any
+from heapq import heapify, heappop, heapreplace
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
 from zray.journal import journal_reader
-from zray.protocol import knobs, outcome
-from zray.protocol.method_names import IdempotencyKey, MethodField, ParentId, key_of, name_of
+from zray.protocol import knobs, outcome, version
+from zray.protocol.attempts import split_attempt
+from zray.protocol.ids import ObjectId, object_id, return_number
+from zray.protocol.method_names import (
+    ATTEMPT_BYTES,
+    TAG,
+    IdempotencyKey,
+    MethodField,
+    ParentId,
+    key_of,
+    name_of,
+)
 from zray.protocol.packing import packb, unpackb
 
-from .idempotency_keys import LANE_LEN
+from .call_matching import MOVED, Callee, CallMatcher, Claim
+from .idempotency_keys import LANE_LEN, MATCHING_VERSION
 
-BYTES_MAX = knobs.raises(256 << 20)
-"""The size of the results that a journaled actor keeps for one unfinished task or call. Those in
-shared memory, which spill to disk, count a quarter. A repeat of an older call raises
+BYTES_MAX = knobs.raises(1 << 30)
+"""The size of the results that a journaled actor keeps for all unfinished tasks and calls, or a
+quarter of its node's object store if that is less. A repeat of an evicted call raises
 CallRecoveryError."""
-_HEAP_BYTES_MAX = knobs.raises(1 << 30)
-"""The same limit for all callers together. It leaves out the results in shared memory, and
-takes from the caller that has been silent longest."""
+_SMALL_BYTES = 4096
+"""An entry is large if it is longer, or if it has an outcome in shared memory."""
 _UNWRITTEN_MAX = knobs.tunes(4096, tiny=1)
 """The most entries of one parent that wait for a record of the journal."""
 _REMOTE_BYTES = 1 << 20
-"""The assumed size of an outcome that is stored on its caller's node."""
+"""The assumed size of an outcome for another node, in an entry without sizes."""
 _END = 1 << 62
 """The range from 0 to this position stands for all calls of a parent."""
 ENTRY_BYTES = 150
 """The overhead of one entry."""
 IN_MEMORY = (outcome.STORED, outcome.REMOTE)
 """The tags of outcomes that are in shared memory."""
-_FULL_ENTRY = 0x94
-"""The first byte of a full entry, a MessagePack list of four. A short entry is the method's name, a
-zero byte and a plain outcome, which needs no owner."""
+RETURNED_NONE = [b"\x80\x05N."]
+_FULL_ENTRIES = (0x94, 0x96)
+"""The first bytes of a full entry, a MessagePack list of four, or of six with claims and sizes. A
+short entry is the method's name, a zero byte and a plain outcome, which needs no owner."""
+_TAGGED = b"\1"
+"""This byte and a TAG precede the short entry of a task's call."""
 _NONE: dict[int, bytes] = {}
 _Calls = dict[ParentId, dict[int, bytes]]
 _LOST = True
@@ -66,7 +81,54 @@ class FinishedCall(Struct):
     """The owner of those outcomes that are in shared memory."""
     number: int
     outcomes: list[bytes]
-    """Its return values, or the end of its stream and then the items."""
+    """Its return values, or the end of its stream and then the items. A tombstone has none."""
+    claims: Sequence[Claim] = ()
+    sizes: Sequence[int] = ()
+    """The size of each outcome in shared memory."""
+
+    def result_id(self, index: int) -> ObjectId:
+        """Return the id of a stored outcome. An outcome that is shared or rebound contains it."""
+        result = self.outcomes[index]
+        other = split_attempt(result)[0][1:] if result[0] == outcome.REMOTE else b""
+        return other or object_id(self.client, return_number(self.number, index))
+
+    def objects(self) -> dict[ObjectId, int]:
+        """Return the size of each stored outcome."""
+        return {
+            self.result_id(index): self.sizes[index] if self.sizes else stored_size(result)
+            for index, result in enumerate(self.outcomes)
+            if result[0] in IN_MEMORY
+        }
+
+
+class _Large(NamedTuple):
+    entry_bytes: int
+    objects: dict[ObjectId, int]
+
+
+class _LargeUsage:
+    """The size of some large entries. An object that several of them share counts once."""
+
+    def __init__(self) -> None:
+        self.nbytes = 0
+        self.sizes: dict[ObjectId, int] = {}
+        self._counts = Counter[ObjectId]()
+
+    def add(self, large: _Large) -> None:
+        self.nbytes += large.entry_bytes
+        for each, size in large.objects.items():
+            self._counts[each] += 1
+            if each not in self.sizes:
+                self.sizes[each] = size
+                self.nbytes += size
+
+    def remove(self, large: _Large) -> None:
+        self.nbytes -= large.entry_bytes
+        for each in large.objects:
+            self._counts[each] -= 1
+            if not self._counts[each]:
+                del self._counts[each]
+                self.nbytes -= self.sizes.pop(each)
 
 
 class DedupTable:
@@ -75,20 +137,31 @@ class DedupTable:
     Args:
         append: writes a journal record, given its kind and content.
         dropped: called with the parent and position of a removed call that may hold objects.
+        store_bytes: the capacity of the node's object store.
     """
 
     def __init__(
-        self, append: Callable[[int, Any], int], dropped: Callable[[ParentId, int], None]
+        self,
+        append: Callable[[int, Any], int],
+        dropped: Callable[[ParentId, int], None],
+        store_bytes: int,
     ) -> None:
-        self.parents: OrderedDict[ParentId, dict[int, bytes]] = OrderedDict()
-        """The entries by parent and position, least recently used parent first. They are bytes
-        because a task may make a million calls, and the garbage collector must not scan them."""
+        self.parents: _Calls = {}
+        """The entries by parent and position, oldest first. They are bytes because a task may make
+        a million calls, and the garbage collector must not scan them."""
         self.marks: dict[ParentId, dict[int, int]] = {}
         """The low-water marks by parent and lane."""
-        self.nbytes = 0
-        """The size of the entries in this process."""
-        self._sizes: dict[ParentId, int] = {}
-        """The size of each parent's entries, with their outcomes in shared memory."""
+        self.bytes_max = min(BYTES_MAX, store_bytes // 4)
+        self._small_bytes = 0
+        self._small_bytes_of: dict[ParentId, int] = {}
+        self._large: dict[ParentId, dict[int, _Large]] = {}
+        self._large_usage = _LargeUsage()
+        self._large_usage_of: dict[ParentId, _LargeUsage] = {}
+        self._sole_attempts: dict[ParentId, bytes] = {}
+        """The attempt that has made all of a task's entries, and so needs no matcher."""
+        self._matchers: dict[ParentId, dict[bytes, CallMatcher]] = {}
+        self._uncertain: dict[ParentId, set[bytes]] = {}
+        """The attempts that have not repeated all the calls below the marks."""
         self.written_up_to = 0
         """The last call up to which the journal has the table."""
         self._last_added = 0
@@ -98,29 +171,33 @@ class DedupTable:
         self._latest: ParentId = b""
         self._latest_calls: dict[int, bytes] = {}
         self._latest_unwritten: list[int] = []
-        self._large: dict[tuple[ParentId, int], int] = {}
-        """The sizes of the outcomes that are in shared memory."""
         self._append = append
         self._dropped = dropped
 
+    @property
+    def nbytes(self) -> int:
+        return self._small_bytes + self._large_usage.nbytes
+
+    @property
+    def objects(self) -> dict[ObjectId, int]:
+        """The size of each stored outcome."""
+        return self._large_usage.sizes
+
     def find(self, idempotency_key: IdempotencyKey, method: MethodField) -> FinishedCall | None:
-        """Return the call that this one repeats, or None if it is new."""
+        """Return the call at this position. After another method, the later calls count as new."""
         finished_call = self.get(idempotency_key)
-        if finished_call is not None and _callee_of(finished_call.method) != _callee_of(method):
+        if finished_call is not None and callee_of(finished_call.method) != callee_of(method):
             parent, position = idempotency_key.parent, idempotency_key.position
             self._remove_and_write([[parent, position, (position | LANE_LEN - 1) + 1]])
             return None
         return finished_call
 
     def get(self, idempotency_key: IdempotencyKey) -> FinishedCall | None:
-        parent, position = idempotency_key.parent, idempotency_key.position
+        return self.at(idempotency_key.parent, idempotency_key.position)
+
+    def at(self, parent: ParentId, position: int) -> FinishedCall | None:
         entry = self.parents.get(parent, _NONE).get(position)
         return None if entry is None else _decode_entry(parent, position, entry)
-
-    def has_entry(self, idempotency_key: IdempotencyKey, method: MethodField) -> bool:
-        """Return whether find() would find a call, without changing the table."""
-        found = self.get(idempotency_key)
-        return found is not None and _callee_of(found.method) == _callee_of(method)
 
     def is_lost(self, idempotency_key: IdempotencyKey) -> bool:
         """Return whether a call without an entry may have run."""
@@ -129,14 +206,58 @@ class DedupTable:
 
     def parent_ids(self) -> list[ParentId]:
         """Return the parents with entries or marks (any thread)."""
-        return sorted({*self._sizes, *self.marks})
+        return sorted({*self.parents, *self.marks})
 
     def with_objects(self) -> Iterator[FinishedCall]:
         """Yield the calls whose outcomes may refer to objects."""
         for parent, calls in self.parents.items():
             for position, entry in calls.items():
-                if entry[0] == _FULL_ENTRY:
+                if entry[0] in _FULL_ENTRIES:
                     yield _decode_entry(parent, position, entry)
+
+    # -- The attempts of tasks -------------------------------------------------------------------
+
+    def is_first(self, idempotency_key: IdempotencyKey) -> bool:
+        """Return whether a tagged call is certainly new. This is the fast path."""
+        parent = idempotency_key.parent
+        if self.marks and parent in self.marks and self.may_repeat_lost(idempotency_key):
+            return False
+        calls = self.parents.get(parent)
+        return calls is None or (
+            self._sole_attempts.get(parent) == idempotency_key.tag[:ATTEMPT_BYTES]
+            and idempotency_key.position not in calls
+        )
+
+    def may_repeat_lost(self, idempotency_key: IdempotencyKey) -> bool:
+        """Return whether a tagged call may repeat one whose fingerprint is gone."""
+        parent, attempt = idempotency_key.parent, idempotency_key.tag[:ATTEMPT_BYTES]
+        if self.is_lost(idempotency_key):
+            self._uncertain.setdefault(parent, set()).add(attempt)
+        return attempt in self._uncertain.get(parent, ())
+
+    def matcher(self, idempotency_key: IdempotencyKey) -> CallMatcher:
+        """Return the matcher for the attempt of a tagged call."""
+        parent, attempt = idempotency_key.parent, idempotency_key.tag[:ATTEMPT_BYTES]
+        matchers = self._matchers.setdefault(parent, {}) if parent in self.parents else {}
+        if attempt not in matchers:
+            matchers[attempt] = CallMatcher(attempt)
+            for position, entry in self.parents.get(parent, _NONE).items():
+                _index(_decode_entry(parent, position, entry), [matchers[attempt]])
+        return matchers[attempt]
+
+    def answer_to(self, idempotency_key: IdempotencyKey) -> FinishedCall | None:
+        """Return the entry that this very call has made or claimed, or that has no fingerprint."""
+        found = self.get(idempotency_key)
+        if not idempotency_key.tag or (found is not None and not found.claims):
+            return found
+        if position := self.matcher(idempotency_key).claimed.get(idempotency_key.position):
+            return self.at(idempotency_key.parent, position)
+        return found if found and idempotency_key.tag.startswith(found.claims[0].attempt) else None
+
+    def claim(self, finished_call: FinishedCall, claim: Claim) -> None:
+        """Journal a further claim to an entry."""
+        finished_call.claims = [*finished_call.claims, claim]
+        self.add(finished_call, call=self._last_added)
 
     # -- Adding calls ----------------------------------------------------------------------------
 
@@ -149,15 +270,24 @@ class DedupTable:
         """
         parent, position = idempotency_key.parent, idempotency_key.position
         calls = self._latest_calls if parent == self._latest else self._calls_of(parent)
-        calls[position] = entry = _entry_prefix(method) + result
-        self.nbytes += (nbytes := ENTRY_BYTES + len(entry))
-        self._sizes[parent] = size = self._sizes[parent] + nbytes
+        entry = _entry_prefix(method) + result
+        if tag := idempotency_key.tag:
+            entry = _TAGGED + tag + entry
+            if not calls:
+                self._sole_attempts[parent] = tag[:ATTEMPT_BYTES]
+        is_sole = self._sole_attempts.get(parent, b"") == tag[:ATTEMPT_BYTES]
+        if is_sole and len(entry) <= _SMALL_BYTES and parent not in self._matchers:
+            calls[position] = entry
+            self._small_bytes += (nbytes := ENTRY_BYTES + len(entry))
+            self._small_bytes_of[parent] += nbytes
+        else:
+            self._insert(_decode_entry(parent, position, entry), entry)
         self._last_added = call
         unwritten = self._latest_unwritten
         unwritten.append(position)
-        if size > BYTES_MAX or self.nbytes > _HEAP_BYTES_MAX or len(unwritten) > _UNWRITTEN_MAX:
-            self._shrink(parent)
-            self.write_update()
+        is_full = self._small_bytes + self._large_usage.nbytes > self.bytes_max
+        if is_full or len(unwritten) > _UNWRITTEN_MAX:
+            self.write_update(self._shrink((parent, position)))
 
     def add(self, finished_call: FinishedCall, *, call: int) -> None:
         """Add a finished call, and write it to the journal at once.
@@ -166,45 +296,59 @@ class DedupTable:
             call: its sequence number in the journal. The record is valid only if that call commits.
         """
         self.replace(finished_call)
-        self._latest_unwritten.append(finished_call.position)
         self._last_added = call
-        self._shrink(finished_call.parent)
-        self.write_update()
+        self.write_update(self._shrink((finished_call.parent, finished_call.position)))
 
-    def add_lost(self, idempotency_key: IdempotencyKey, *, call: int) -> None:
+    def add_lost(self, finished_call: FinishedCall, *, call: int) -> None:
         """Do as add() does for a call whose outcomes are too large to keep."""
-        parent, position = idempotency_key.parent, idempotency_key.position
         knobs.reached("BYTES_MAX")
         self._last_added = call
-        self._remove_and_write([[parent, position, position + 1, _LOST]])
+        self.write_update(self._drop_outcomes(finished_call))
 
     def replace(self, finished_call: FinishedCall) -> None:
-        """Replace an entry in memory only. A snapshot must follow."""
-        self._insert(finished_call.parent, finished_call.position, _encode_entry(finished_call))
+        """Replace an entry in memory. The next record has it."""
+        self._insert(finished_call, _encode_entry(finished_call))
+        self._latest_unwritten.append(finished_call.position)
 
     def _calls_of(self, parent: ParentId) -> dict[int, bytes]:
-        """Return a parent's entries, and make it the most recently used one."""
+        """Return a parent's entries, and make it the latest one."""
         calls = self.parents.get(parent)
         if calls is None:
             calls = self.parents[parent] = {}
-            self._sizes[parent] = 0
-        else:
-            self.parents.move_to_end(parent)
+            self._small_bytes_of[parent] = 0
         self._latest, self._latest_calls = parent, calls
         self._latest_unwritten = self._unwritten.setdefault(parent, [])
         return calls
 
-    def _insert(self, parent: ParentId, position: int, entry: bytes) -> None:
-        if position in self.parents.get(parent, _NONE):
-            self._remove([[parent, position, position + 1]])
-        self._calls_of(parent)[position] = entry
-        self.nbytes += ENTRY_BYTES + len(entry)
-        self._sizes[parent] += ENTRY_BYTES + len(entry)
-        if entry[0] != _FULL_ENTRY:
-            return
-        if nbytes := sum(map(stored_size, _decode_entry(parent, position, entry).outcomes)):
-            self._large[parent, position] = nbytes
-            self._sizes[parent] += nbytes
+    def _insert(self, call: FinishedCall, entry: bytes) -> None:
+        parent, position = call.parent, call.position
+        calls, attempts = self._calls_of(parent), [each.attempt for each in call.claims]
+        if not calls and len(attempts) == 1:
+            self._sole_attempts[parent] = attempts[0]
+        elif attempts != [self._sole_attempts.get(parent)]:
+            self._sole_attempts.pop(parent, None)
+        if position in calls:
+            self._uncount(parent, position, calls[position])
+        calls[position], nbytes = entry, ENTRY_BYTES + len(entry)
+        if (objects := call.objects()) or (len(entry) > _SMALL_BYTES and call.outcomes):
+            if parent not in self._large:
+                self._large[parent], self._large_usage_of[parent] = {}, _LargeUsage()
+            self._large[parent][position] = large = _Large(nbytes, objects)
+            self._large_usage.add(large)
+            self._large_usage_of[parent].add(large)
+        else:
+            self._small_bytes += nbytes
+            self._small_bytes_of[parent] += nbytes
+        if parent in self._matchers:
+            _index(call, self._matchers[parent].values())
+
+    def _uncount(self, parent: ParentId, position: int, entry: bytes) -> None:
+        if (large := self._large.get(parent, {}).pop(position, None)) is not None:
+            self._large_usage.remove(large)
+            self._large_usage_of[parent].remove(large)
+        else:
+            self._small_bytes -= ENTRY_BYTES + len(entry)
+            self._small_bytes_of[parent] -= ENTRY_BYTES + len(entry)
 
     # -- Removing calls --------------------------------------------------------------------------
 
@@ -214,28 +358,44 @@ class DedupTable:
         if ranges:
             self._remove_and_write(ranges)
 
-    def _shrink(self, latest: ParentId) -> None:
-        """Replace old entries with marks until the table is within its limits."""
-        if self._sizes[latest] > BYTES_MAX and len(self.parents[latest]) > 1:
-            knobs.reached("BYTES_MAX")
-            self._lose_oldest(latest, BYTES_MAX - BYTES_MAX // 8)  # One record covers many.
-        while self.nbytes > _HEAP_BYTES_MAX:
-            knobs.reached("_HEAP_BYTES_MAX")
-            self._lose_oldest(next(iter(self.parents)), 0)
-
-    def _lose_oldest(self, parent: ParentId, kept_bytes: int) -> None:
-        """Shrink a parent's entries to a size. Unless that is 0, the newest one stays."""
-        size, ranges = self._sizes[parent], list[list[Any]]()
-        calls = self.parents[parent]
-        for position, entry in islice(calls.items(), len(calls) - bool(kept_bytes)):
-            if size <= kept_bytes:
+    def _shrink(self, newest: tuple[ParentId, int]) -> list[list[Any]]:
+        """Evict entries, except the newest, until the table fits. Return the removed ranges."""
+        ranges: list[list[Any]] = []
+        if self.nbytes <= self.bytes_max:
+            return ranges
+        knobs.reached("BYTES_MAX")
+        goal = self.bytes_max - self.bytes_max // 8  # One record covers many entries.
+        for each in _victims(self._large, lambda parent: self._large_usage_of[parent].nbytes):
+            if self.nbytes <= goal or self._large_usage.nbytes <= goal // 2:
                 break
-            size -= ENTRY_BYTES + len(entry) + self._large.get((parent, position), 0)
-            if ranges and ranges[-1][2] == position:
-                ranges[-1][2] += 1
-            else:
-                ranges.append([parent, position, position + 1, _LOST])
-        self._remove_and_write(ranges)
+            if each != newest and (call := self.at(*each)) is not None:
+                ranges += self._drop_outcomes(call)
+        if self.nbytes > goal and self._small_bytes > goal // 2:
+            for each in _victims(self.parents, self._small_bytes_of.__getitem__):
+                if self.nbytes <= goal or self._small_bytes <= goal // 2:
+                    break
+                if each != newest:
+                    ranges += self._leave_mark(*each)
+        return ranges
+
+    def _drop_outcomes(self, call: FinishedCall) -> list[list[Any]]:
+        if not call.claims:
+            return self._leave_mark(call.parent, call.position)
+        call.claims = [each._replace(arguments=b"") for each in call.claims]
+        if call.outcomes != RETURNED_NONE:  # Otherwise only deferred arguments have made it large.
+            call.outcomes, call.sizes = [], ()
+        self.replace(call)
+        self._dropped(call.parent, call.position)
+        return []
+
+    def _leave_mark(self, parent: ParentId, position: int) -> list[list[Any]]:
+        for attempt, matcher in self._matchers.get(parent, {}).items():
+            if matcher.has_unmatched:
+                self._uncertain.setdefault(parent, set()).add(attempt)
+        # The older entry that has taken the position of a moved one has left the mark.
+        ranges = [[parent, position, position + 1, *(() if position & MOVED else (_LOST,))]]
+        self._remove(ranges)
+        return ranges
 
     def _remove_and_write(self, calls: list[list[Any]]) -> None:
         self._remove(calls)
@@ -244,31 +404,33 @@ class DedupTable:
     def _remove(self, forgotten: list[list[Any]]) -> None:
         for parent, first, end, *is_lost in forgotten:
             calls = self.parents.get(parent, {})
+            self._matchers.pop(parent, None)
             if is_lost:
                 marks, lane = self.marks.setdefault(parent, {}), first // LANE_LEN
                 marks[lane] = max(marks.get(lane, 0), end - 1)
             elif first == 0 and end == _END:  # Fast path: many entries, most of them plain.
-                self.nbytes -= ENTRY_BYTES * len(calls) + sum(map(len, calls.values()))
-                for position in [each for each, entry in calls.items() if entry[0] == _FULL_ENTRY]:
-                    self._large.pop((parent, position), None)
-                    self._dropped(parent, position)
+                for position, entry in calls.items():
+                    if entry[0] in _FULL_ENTRIES:
+                        self._dropped(parent, position)
                 self.marks.pop(parent, None)
+                self._uncertain.pop(parent, None)
                 self._remove_parent(parent)
                 continue
             is_short = end - first <= len(calls)
             for position in range(first, end) if is_short else [*calls]:
                 # The call of a missing entry has never committed.
-                if first <= position < end and (entry := calls.pop(position, None)) is not None:
-                    self.nbytes -= (nbytes := ENTRY_BYTES + len(entry))
-                    self._sizes[parent] -= nbytes + self._large.pop((parent, position), 0)
+                if first <= position < end and position in calls:
+                    self._uncount(parent, position, calls.pop(position))
                     self._dropped(parent, position)
             if not calls:
                 self._remove_parent(parent)
 
     def _remove_parent(self, parent: ParentId) -> None:
-        self.parents.pop(parent, None)
-        self._sizes.pop(parent, None)
-        self._unwritten.pop(parent, None)
+        self._small_bytes -= self._small_bytes_of.pop(parent, 0)
+        for large in self._large.pop(parent, {}).values():
+            self._large_usage.remove(large)
+        for each in (self.parents, self._large_usage_of, self._sole_attempts, self._unwritten):
+            each.pop(parent, None)
         self._latest = b""
 
     # -- the journal -------------------------------------------------------------------------------
@@ -278,8 +440,8 @@ class DedupTable:
         if not self._unwritten and not forgotten:
             return
         rows: _Calls = {}
-        for parent in reversed([*islice(reversed(self.parents), len(self._unwritten))]):
-            calls, positions = self.parents[parent], self._unwritten[parent]
+        for parent, positions in self._unwritten.items():
+            calls = self.parents[parent]
             rows[parent] = {each: calls[each] for each in positions if each in calls}
         self._mark_written()
         self.written_up_to = max(self.written_up_to, self._last_added)
@@ -306,10 +468,8 @@ class DedupTable:
             for each in forgotten:
                 self._remove(each)
             for parent, calls in rows.items():
-                if parent in self.parents:
-                    self._calls_of(parent)  # It has called since, but that entry was removed.
                 for position, entry in calls.items():
-                    self._insert(parent, position, entry)
+                    self._insert(_decode_entry(parent, position, entry), entry)
             self.written_up_to = call
         self._mark_written()
         if not is_complete:  # Another call will reuse that sequence number.
@@ -325,17 +485,45 @@ class DedupTable:
 
 
 def stored_size(result: bytes) -> int:
-    """Return how much an outcome's value in shared memory counts towards BYTES_MAX."""
+    """Return the size of an outcome's value in shared memory, as far as the outcome shows it."""
     if result[0] not in IN_MEMORY:
         return 0
-    is_here = result[0] == outcome.STORED
-    _offset, nbytes = outcome.stored_location(result) if is_here else (0, _REMOTE_BYTES)
-    return nbytes // 4
+    return outcome.stored_location(result)[1] if result[0] == outcome.STORED else _REMOTE_BYTES
 
 
-def _callee_of(method: MethodField) -> tuple[str, bytes | None]:
+def _victims(
+    entries: dict[ParentId, dict[int, Any]], size_of: Callable[[ParentId], int]
+) -> Iterator[tuple[ParentId, int]]:
+    """Yield the oldest entry of the largest parent again and again, while the caller evicts."""
+    heap = [(-size_of(parent), parent) for parent, calls in entries.items() if calls]
+    heapify(heap)
+    remaining: dict[ParentId, list[int]] = {}
+    while heap:
+        _size, parent = heap[0]
+        if parent not in remaining:
+            remaining[parent] = [*reversed(entries[parent])]
+        yield parent, remaining[parent].pop()
+        if remaining[parent]:
+            heapreplace(heap, (-size_of(parent), parent))
+        else:
+            heappop(heap)
+
+
+def _index(call: FinishedCall, matchers: Iterable[CallMatcher]) -> None:
+    is_none = call.outcomes == RETURNED_NONE
+    for matcher in matchers if call.claims else ():
+        matcher.update(call.position, callee_of(call.method), call.claims, is_none)
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def callee_of(method: MethodField) -> Callee:
     """Leave out a call's options, which an earlier release may have encoded differently."""
-    return name_of(method), key_of(method)
+    return Callee(name_of(method), key_of(method))
+
+
+def claim_of(tag: bytes, position: int) -> Claim:
+    attempt, fingerprint, _has_refs = TAG.unpack(tag)
+    return Claim(attempt, position, fingerprint)
 
 
 @lru_cache(maxsize=knobs.memoized(256))
@@ -344,12 +532,19 @@ def _entry_prefix(method: str) -> bytes:
 
 
 def _encode_entry(call: FinishedCall) -> bytes:
-    packed: bytes = packb((call.method, call.client, call.number, call.outcomes))
+    is_new = call.claims or (call.sizes and version.in_use() >= MATCHING_VERSION)
+    later = (call.claims, call.sizes) if is_new else ()
+    packed: bytes = packb((call.method, call.client, call.number, call.outcomes, *later))
     return packed
 
 
 def _decode_entry(parent: ParentId, position: int, entry: bytes) -> FinishedCall:
-    if entry[0] == _FULL_ENTRY:
-        return FinishedCall(parent, position, *unpackb(entry))
+    if entry[0] in _FULL_ENTRIES:
+        call = FinishedCall(parent, position, *unpackb(entry))
+        call.claims = [Claim(*each) for each in call.claims]
+        return call
+    claims = []
+    if entry.startswith(_TAGGED):
+        claims, entry = [claim_of(entry[1 : 1 + TAG.size], position)], entry[1 + TAG.size :]
     method, _zero, result = entry.partition(b"\0")
-    return FinishedCall(parent, position, method.decode(), b"", 0, [result])
+    return FinishedCall(parent, position, method.decode(), b"", 0, [result], claims)

@@ -2,30 +2,39 @@
 
 The outcomes are in the table of dedup_table.py. This module also holds references to the objects
 that they are or contain, because the original caller may be dead by the time of the repeat. A
-stored result is then copied into a new object for the new caller.
+stored result is then copied into a new object for the new caller. Entries with equal stored results
+share one object (content addressing).
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Any
+from weakref import WeakValueDictionary
 
 from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.journal.checkpoints import Reply
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
+from zray.protocol.arguments import unpack_record
 from zray.protocol.attempts import split_attempt
-from zray.protocol.ids import object_id, return_number, task_number_of
+from zray.protocol.ids import ObjectId, node_of, object_id, return_number, task_number_of
 from zray.protocol.method_names import (
+    ATTEMPT_BYTES,
+    TAG,
     CallTarget,
+    IdempotencyKey,
     MethodField,
     ParentId,
     target_of,
 )
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
+from zray.serialization import blob
 from zray.serialization.exceptions import encode_exception
 
 from ..actor_call import ActorCall
@@ -36,13 +45,38 @@ from ..stream_items import StreamItems
 from . import dedup_table
 from .attempts import LOST_RESULT
 from .call_log import CallLog
-from .dedup_table import IN_MEMORY, DedupTable, FinishedCall
+from .call_matching import MOVED, Claim, Match, Verdict
+from .dedup_table import IN_MEMORY, RETURNED_NONE, DedupTable, FinishedCall, callee_of, claim_of
 from .idempotency_keys import parent_id_of
 
-_REPORT = FinishedCall(b"", 0, "", b"", 0, [b"\x80\x05N."])
+_REPORT = FinishedCall(b"", 0, "", b"", 0, RETURNED_NONE)
 """Answers a call that only reports finished parents, with None."""
 PLAIN = frozenset((outcome.PICKLE, outcome.BLOB, outcome.ERROR))
 """The tags of outcomes that refer to no objects."""
+_FINGERPRINTS_CACHED = knobs.memoized(256)
+_ADVICE = (
+    "Make the task repeat its calls with the same arguments and in the same order, or give it"
+    " max_retries=0"
+)
+_REFUSALS = {
+    Verdict.REFUSE: "an earlier attempt of its task has called the method with other arguments",
+    Verdict.REFUSE_DEFERRED: "the retry of its task has changed the order of the calls, and an"
+    " earlier call of the method has been taken for this one, so that call has not run",
+}
+_WRONG_NONE = (
+    "the retry of its task has changed the order of the calls, and an earlier call of the method"
+    " has been given None in place of its result or exception"
+)
+
+
+@dataclass
+class _Written:
+    """A stored result of a running call."""
+
+    ref: ObjectRef[Any]
+    nbytes: int
+    content: tuple[bytes, int]
+    """The owner node and the checksum. A result must not be lost with another caller's node."""
 
 
 class Deduplicator:
@@ -60,12 +94,22 @@ class Deduplicator:
         self.origin = b"" if may_resume else instance.actor
         """The start of the ids of this actor's calls as parents."""
         self._instance, self._running = instance, instance.running
-        self.early_refs: list[ObjectRef[Any]] = []
+        self.early_refs: list[object] = []
         """References to the running call's results, taken before the node learns of them. The node
         would otherwise free a result whose caller is dead."""
         self._refs: dict[tuple[ParentId, int], list[ObjectRef[Any]]] = {}
         """References to the objects that each entry's outcomes are or contain."""
-        self.table = DedupTable(self._write, self._dropped)
+        self.table = DedupTable(self._write, self._dropped, self._objects.capacity_bytes)
+        self._written = WeakValueDictionary[ObjectId, _Written]()
+        self._by_content: dict[tuple[bytes, int], tuple[ObjectId, bytes]] = {}
+        """The id and the attempt id of the stored outcome with each content."""
+        self._claims: dict[ActorCall, Claim] = {}
+        """The claims of those running calls whose method fields do not determine them."""
+        self._answered: dict[ActorCall, list[Reply]] = {}
+        """The replies to the calls that have left each running batch."""
+        self._fingerprints: dict[ObjectId, int] = {}
+        """Those of recent arguments, because many calls may pass one large object."""
+        self._warned: set[tuple[str, Verdict]] = set()
 
     def _write(self, kind: int, content: Any) -> int:
         return self._journal.append(kind, packb(content))
@@ -94,7 +138,7 @@ class Deduplicator:
         runtime = self._context.runtime
         for index, result in enumerate(entry.outcomes):
             if result[0] in IN_MEMORY and (attempt := split_attempt(result)[1]):
-                accept = messages.Accept(_result_id(entry, index), attempt, is_shared=False)
+                accept = messages.Accept(entry.result_id(index), attempt, is_shared=False)
                 with runtime.lock:
                     runtime.session.outbox.call(accept)
 
@@ -108,7 +152,7 @@ class Deduplicator:
                     value = runtime.objects.value(b"", result)
                     ref: ObjectRef[Any] = runtime.objects.put(value, partial(ObjectRef, runtime))
                 elif result[0] in IN_MEMORY:
-                    ref = self._ref_to(_result_id(entry, index))
+                    ref = self._ref_to(entry.result_id(index))
                 else:
                     continue
                 with runtime.lock:
@@ -128,26 +172,134 @@ class Deduplicator:
         if not running.number:
             return self.origin + self.identity  # The call is __init__.
         own = target_of(running.method).idempotency_key if type(running.method) is bytes else None
+        for call in self._claims:
+            if call.method is running.method:  # The call may have moved to another position.
+                own = call.target.idempotency_key
         return self.origin + parent_id_of(self.identity, running.submitter, running.number, own)
 
     def admit(self, call: ActorCall) -> list[Reply] | None:
         """Return the replies to a call that must not run, or else prepare to record() it."""
-        if call.returns == BATCHED:  # The mailbox has left the repeats out.
-            if any(each.target.idempotency_key for each in members_of(call)):
-                self.hold_results()
-            return None
+        if call.returns == BATCHED:
+            return self._admit_batch(call)
         target = call.decoded = call.decoded or target_of(call.method)  # Inlines call.target.
         if (idempotency_key := target.idempotency_key) is not None:
-            calls = self.table.parents.get(idempotency_key.parent, ())
-            if idempotency_key.position in calls or idempotency_key.finished or self.table.marks:
+            if idempotency_key.tag:
+                if (replies := self._admit_tagged(call, idempotency_key)) is not None:
+                    return replies
+            elif (
+                idempotency_key.position in self.table.parents.get(idempotency_key.parent, ())
+                or idempotency_key.finished
+                or self.table.marks
+            ):
                 if (entry := self._find(target)) is not None:
                     return self._repeat(call, entry)
                 if self.table.is_lost(idempotency_key):
                     return self._refuse_lost(call)
             self._objects.before_result = self._hold_early
             if call.returns == STREAMING:
-                call.items = StreamItems(self._make_item, _item_size, dedup_table.BYTES_MAX)
+                call.items = StreamItems(self._make_item, self.table.bytes_max)
         return None
+
+    def _admit_batch(self, call: ActorCall) -> list[Reply] | None:
+        """Take the tagged repeats out of a batch. The mailbox has left the other repeats out."""
+        members, new, answered = members_of(call), list[ActorCall](), list[Reply]()
+        for member in members:
+            key = member.target.idempotency_key
+            if key is None or not key.tag or (replies := self._admit_tagged(member, key)) is None:
+                new.append(member)
+            else:
+                answered += replies
+        if not new:
+            return answered
+        if any(each.target.idempotency_key for each in members_of(call)):
+            self.hold_results()
+        if answered:
+            members[:], self._answered[call] = new, answered
+            self._interactions.mark_unreplayable()  # The log has the whole batch.
+        return None
+
+    def _admit_tagged(self, call: ActorCall, key: IdempotencyKey) -> list[Reply] | None:
+        table, has_refs = self.table, key.tag[-1]
+        if key.finished:
+            self._forget(key.finished)
+        if table.is_first(key):
+            if has_refs:
+                self._claims[call] = self._claim_of(call, key)
+            return None
+        entry = table.answer_to(key)  # The actor may have restarted before its reply left.
+        if entry is not None and (entry.claims or table.find(key, call.target.address)):
+            return self._repeat(call, entry)
+        if table.is_lost(key):
+            return self._refuse_lost(call)
+        claim = self._claim_of(call, key)  # Other keys may change the table while this waits.
+        match = table.matcher(key).match(
+            callee_of(call.target.address),
+            claim._replace(arguments=_self_contained(call.arguments)),
+            may_defer=call.returns in (0, 1),
+            is_taken=key.position in table.parents.get(key.parent, ()),
+        )
+        if match.verdict is not Verdict.REPEAT and table.may_repeat_lost(key):
+            return self._refuse_lost(call)
+        return self._apply(call, key, match)
+
+    def _apply(self, call: ActorCall, key: IdempotencyKey, match: Match) -> list[Reply] | None:
+        verdict, position, claim = match
+        if verdict in _REFUSALS:
+            self._warn(call, verdict, f"is refused: {_REFUSALS[verdict]}")  # It may be one-way.
+            return _fail(call, self._error(call, _REFUSALS[verdict], _ADVICE, "is refused"))
+        if verdict is Verdict.RUN:
+            if claim.redeems:
+                call.arguments = claim.arguments
+            elif position & MOVED:
+                text = "is new in the retry of its task, and runs. The calls that the retry repeats"
+                self._warn(call, verdict, text + " with the same arguments still do not run again")
+            if claim.redeems or position & MOVED:
+                self._interactions.mark_unreplayable()  # The log has the call as it was sent.
+            # The ids of the call's own outgoing calls derive from its position.
+            key.position, self._claims[call] = position, claim._replace(arguments=b"")
+            return None
+        if verdict is Verdict.DEFER:
+            text = "has other arguments than in an earlier attempt of its task. The first call"
+            self._warn(call, verdict, text + " stands, unless only the order has changed")
+        entry = self.table.at(key.parent, position)
+        assert entry is not None
+        self.table.claim(entry, claim)
+        return self._repeat(call, entry)
+
+    def _warn(self, call: ActorCall, verdict: Verdict, text: str) -> None:
+        if (call.target.name, verdict) not in self._warned:
+            self._warned.add((call.target.name, verdict))
+            print(
+                f"zray: warning: a call of {self._label(call)} {text}. {_ADVICE}", file=sys.stderr
+            )
+
+    def _label(self, call: ActorCall) -> str:
+        return f"{self._instance.class_name}.{call.target.name}"
+
+    def _claim_of(self, call: ActorCall, key: IdempotencyKey) -> Claim:
+        """Return the claim of a call, whose fingerprint covers the values of its references."""
+        attempt, fingerprint, has_refs = TAG.unpack(key.tag)
+        if has_refs:
+            with self._interactions.suspended():
+                parts = self._of_references(call.arguments)
+            fingerprint = self._context.fingerprints.of((fingerprint, *parts))
+        return Claim(attempt, key.position, fingerprint)
+
+    def _of_references(self, arguments: bytes) -> list[int]:
+        values, of, cache = self._context.values, self._context.fingerprints.of, self._fingerprints
+        entries = sorted(unpack_record(arguments).entries.items(), key=lambda each: str(each[0]))
+        refs = [(ref_id, result) for _position, (ref_id, result) in entries if ref_id is not None]
+        if len(cache) > _FINGERPRINTS_CACHED:
+            cache = self._fingerprints = {}
+        try:
+            if not refs:  # The sender has replaced a sole reference with its value.
+                return [*map(of, values.load_arguments(arguments)[0])]
+            for ref_id, result in refs:
+                if ref_id not in cache or result[0] not in IN_MEMORY:
+                    cache[ref_id] = of(values.fetch(ref_id, result))
+        except Exception as error:  # The call fails with the same error when it loads them.
+            return [of(type(error).__name__)]
+        return [cache[ref_id] for ref_id, _result in refs]
 
     def _repeat(self, call: ActorCall, entry: FinishedCall) -> list[Reply]:
         if call.returns != STREAMING:
@@ -160,7 +312,7 @@ class Deduplicator:
     def resend_stream(self, call: ActorCall) -> list[Reply]:
         """Send the items of a finished stream again if they are inline, and return its end."""
         idempotency_key = call.target.idempotency_key
-        entry = None if idempotency_key is None else self.table.get(idempotency_key)
+        entry = None if idempotency_key is None else self.table.answer_to(idempotency_key)
         if entry is None or any(each[0] not in PLAIN for each in entry.outcomes):
             return []
         return self._repeat(call, entry)
@@ -172,12 +324,17 @@ class Deduplicator:
             "An actor keeps only a limited size of results for a caller that may be retried:"
             " split the caller's work into smaller tasks or calls",
         )
-        numbers = (return_number(call.number, index) for index in range(max(1, call.returns)))
-        return [(call.client, number, error, True) for number in numbers]
+        return _fail(call, error)
 
-    def _error(self, call: ActorCall, reason: str, advice: str) -> bytes:
-        label = f"{self._instance.class_name}.{call.target.name}"
-        text = f"this call of {label} has run before, and does not run again: {reason}. {advice}"
+    def _error(
+        self,
+        call: ActorCall,
+        reason: str,
+        advice: str,
+        fate: str = "has run before, and does not run again",
+    ) -> bytes:
+        label = self._label(call)
+        text = f"this call of {label} {fate}: {reason}. {advice}"
         error = errors.CallRecoveryError(text, actor_id=self._instance.actor.hex(), reason=reason)
         return outcome.error(encode_exception(error, where=label))
 
@@ -185,28 +342,55 @@ class Deduplicator:
         idempotency_key = target.idempotency_key
         assert idempotency_key is not None
         if idempotency_key.finished:
-            self.table.remove_parents(idempotency_key.finished)
-            self._pins.forget_refusals(idempotency_key.finished)
+            self._forget(idempotency_key.finished)
         return (
             self.table.find(idempotency_key, target.address) if idempotency_key.parent else _REPORT
         )
+
+    def _forget(self, finished: list[ParentId]) -> None:
+        self.table.remove_parents(finished)
+        self._pins.forget_refusals(finished)
 
     def entry_of(self, call: ActorCall) -> FinishedCall | None:
         """Return the entry whose replies answer a call, without changing the table."""
         if (idempotency_key := call.target.idempotency_key) is None or call.returns == STREAMING:
             return None
-        return self.table.get(idempotency_key) if idempotency_key.parent else _REPORT
+        return self.table.answer_to(idempotency_key) if idempotency_key.parent else _REPORT
 
     def has_run(self, call: ActorCall) -> bool:
-        """Return whether admit() would answer a call (any thread)."""
-        if (idempotency_key := call.target.idempotency_key) is None:
+        """Return whether a call repeats the one at its position, so admit() would answer it.
+
+        Any thread may ask.
+        """
+        key = call.target.idempotency_key
+        entry = None if key is None else self.table.get(key)
+        if (
+            key is None
+            or entry is None
+            or callee_of(entry.method) != callee_of(call.target.address)
+        ):
             return False
-        return self.table.has_entry(idempotency_key, call.target.address)
+        if not (key.tag and entry.claims):
+            return True
+        claim = claim_of(key.tag, key.position)
+        # The call must not overtake an equal one, and take its reply.
+        before = self.table.at(key.parent, key.position - 1)
+        return (
+            claim.fingerprint == entry.claims[0].fingerprint
+            and all(each.attempt != claim.attempt for each in entry.claims)
+            and (before is None or any(each.attempt == claim.attempt for each in before.claims))
+        )
 
     def is_repeat(self, call: ActorCall, seen: set[Any]) -> bool:
         """Return whether the table or `seen` has a call's idempotency key, and add it to `seen`."""
         if (idempotency_key := call.target.idempotency_key) is None:
             return False
+        if idempotency_key.tag:  # Two attempts must not share a batch. admit() does the rest.
+            attempt = idempotency_key.parent, idempotency_key.tag[:ATTEMPT_BYTES]
+            is_other = idempotency_key.parent in seen and attempt not in seen
+            seen.update((idempotency_key.parent, attempt))
+            return is_other
+        seen.add(idempotency_key.parent)
         identity = idempotency_key.parent, idempotency_key.position
         if identity in seen or self.table.find(idempotency_key, call.target.address) is not None:
             return True
@@ -223,8 +407,13 @@ class Deduplicator:
         """Take references to the results of the running call, or stop while other calls run."""
         self._objects.before_result = self._hold_early if is_holding else None
 
-    def _hold_early(self, result_id: bytes) -> None:
-        self.early_refs.append(self._ref_to(result_id))
+    def _hold_early(self, result_id: ObjectId, encoded: blob.Encoded) -> None:
+        # Without a value, the checksum covers the bytes, so the shared object is an exact copy.
+        content = node_of(result_id), self._context.fingerprints.of_result(None, encoded)
+        written = self._written[result_id] = _Written(
+            self._ref_to(result_id), encoded.nbytes, content
+        )
+        self.early_refs.append(written)
 
     def make_outcome(self, value: Any, client: bytes, number: int, method: MethodField) -> bytes:
         """Encode a result, and hold the objects inside it while the call still has them."""
@@ -236,10 +425,11 @@ class Deduplicator:
 
     def _make_item(
         self, value: Any, client: bytes, number: int, method: MethodField
-    ) -> tuple[bytes, list[ObjectRef[Any]]]:
+    ) -> tuple[bytes, list[object], int]:
         result = self.make_outcome(value, client, number, method)
         refs, self.early_refs = self.early_refs, []
-        return result, refs
+        stored_bytes = sum(each.nbytes for each in refs if isinstance(each, _Written))
+        return result, refs, dedup_table.ENTRY_BYTES + len(result) + stored_bytes
 
     def record(self, call: ActorCall, replies: list[Reply], number: int) -> None:
         """Add an admitted call that has run to the table.
@@ -250,7 +440,7 @@ class Deduplicator:
         if self._objects.before_result is None:
             return
         self._objects.before_result = None
-        if call.returns == 1 and replies and not self.early_refs:
+        if call.returns == 1 and replies and not self.early_refs and call not in self._claims:
             target, result = call.decoded or call.target, replies[0][2]
             if result[0] in PLAIN and type(target.address) is str and target.idempotency_key:
                 self.table.add_plain(target.idempotency_key, target.address, result, number)
@@ -264,37 +454,68 @@ class Deduplicator:
                     for client, each, result, _special in replies
                     if member is call or (client, task_number_of(each)) == own
                 ]
-                self._add(member, outcomes, number, is_admitted=member is call)
+                claim = self._claims.pop(member, None)
+                self._add(member, outcomes, number, claim, is_admitted=member is call)
+                if claim is not None and claim.redeems and outcomes not in ([], RETURNED_NONE):
+                    _merge(replies, _fail(member, self._error(member, _WRONG_NONE, _ADVICE)))
         early.clear()
+        if (answered := self._answered.pop(call, None)) and replies:
+            _merge(replies, answered)
 
     def _add(
-        self, call: ActorCall, outcomes: list[bytes], number: int, *, is_admitted: bool
+        self,
+        call: ActorCall,
+        outcomes: list[bytes],
+        number: int,
+        claim: Claim | None,
+        *,
+        is_admitted: bool,
     ) -> None:
         idempotency_key = call.target.idempotency_key
         if idempotency_key is None or not outcomes:
             return
+        identity = idempotency_key.parent, idempotency_key.position
+        entry = FinishedCall(*identity, call.target.address, call.client, call.number, outcomes[:])
+        if idempotency_key.tag:
+            entry.claims = [claim or claim_of(idempotency_key.tag, idempotency_key.position)]
         if call.returns == STREAMING:
             items, call.items = call.items, None
             if items is None:
                 return  # The generator may run again.
             if items.is_too_large:
-                self.table.add_lost(idempotency_key, call=number)
+                self.table.add_lost(entry, call=number)
                 return
             if items.is_cut:
                 reason = "its generator has changed the state, and has stopped with its consumer"
                 outcomes = [self._error(call, reason, "Make a new call for the remaining items")]
-            outcomes = [outcomes[0], *items.outcomes]
-        if not is_admitted and self._find(call.target) is not None:
+            entry.outcomes = [outcomes[0], *items.outcomes]
+        if not (is_admitted or entry.claims) and self._find(call.target) is not None:
             return
-        identity = idempotency_key.parent, idempotency_key.position
-        entry = FinishedCall(*identity, call.target.address, call.client, call.number, outcomes)
-        refs = self._references(entry)
-        if refs:
+        if self._written:
+            self._share_equal(entry)
+        if refs := self._references(entry):
+            self._refs[identity] = refs
             # The node must know the objects that the journal names.
             self._context.runtime.sender.flush()
         self.table.add(entry, call=number)
-        if refs and self.table.get(idempotency_key) is not None:
-            self._refs[identity] = refs  # Last, because add() may drop this or an older entry.
+
+    def _share_equal(self, entry: FinishedCall) -> None:
+        """Give an entry its sizes, and replace the stored outcomes that the table has already."""
+        kept, sizes = self.table.objects, [0] * len(entry.outcomes)
+        if len(self._by_content) > 2 * len(kept):
+            self._by_content = {
+                key: each for key, each in self._by_content.items() if each[0] in kept
+            }
+        for index, result in enumerate(entry.outcomes):
+            if result[0] in IN_MEMORY and (written := self._written.get(entry.result_id(index))):
+                sizes[index] = written.nbytes
+                equal, attempt = self._by_content.get(written.content, (b"", b""))
+                if equal in kept:
+                    entry.outcomes[index] = outcome.REMOTE_OUTCOME + equal + attempt
+                else:
+                    own = entry.result_id(index), split_attempt(result)[1]
+                    self._by_content[written.content] = own
+        entry.sizes = sizes
 
     def record_replayed(self, call: ActorCall, result: bytes, number: int) -> None:
         """Add a call that has just been replayed, unless the journal already has its entry."""
@@ -321,13 +542,15 @@ class Deduplicator:
         refs: list[ObjectRef[Any]] = []
         for index, result in enumerate(entry.outcomes):
             if result[0] in IN_MEMORY:
-                refs.append(self._ref_to(_result_id(entry, index)))
+                refs.append(self._ref_to(entry.result_id(index)))
             elif result[0] == outcome.WITH_REFS:
                 refs += map(restore, outcome.split_refs(result)[0])
         return refs
 
     def replies(self, call: ActorCall, entry: FinishedCall) -> list[Reply]:
         """Return the replies to a call that repeats an entry."""
+        if not entry.outcomes:
+            return self._refuse_lost(call)
         refs = iter(self._refs.get((entry.parent, entry.position), ()))
         replies = []
         for index, result in enumerate(entry.outcomes):
@@ -360,12 +583,19 @@ class Deduplicator:
             return values.make_error(error, "the call that this one repeats")
 
 
-def _result_id(entry: FinishedCall, index: int) -> bytes:
-    """Return the id of a stored outcome. After rebind_objects(), the outcome contains it."""
-    result = entry.outcomes[index]
-    rebound = split_attempt(result)[0][1:] if result[0] == outcome.REMOTE else b""
-    return rebound or object_id(entry.client, return_number(entry.number, index))
+def _fail(call: ActorCall, error: bytes) -> list[Reply]:
+    numbers = (return_number(call.number, index) for index in range(max(1, call.returns)))
+    return [(call.client, number, error, True) for number in numbers]
 
 
-def _item_size(result: bytes) -> int:
-    return dedup_table.ENTRY_BYTES + len(result) + dedup_table.stored_size(result)
+def _merge(replies: list[Reply], others: list[Reply]) -> None:
+    """Add replies, or replace those to the same calls. Each caller's replies stay in order."""
+    merged = {(each[0], task_number_of(each[1]), each[1]): each for each in (*replies, *others)}
+    replies[:] = [merged[key] for key in sorted(merged)]
+
+
+def _self_contained(arguments: bytes) -> bytes:
+    """Return packed arguments if they need no object to stay alive, or else b""."""
+    record = unpack_record(arguments)
+    is_inline = all(data[0] in outcome.VALUES for _id, data in record.entries.values())
+    return arguments if is_inline and not (record.stored() or record.nested) else b""

@@ -4,7 +4,8 @@ A task is retried after its worker dies, and so is the interrupted call of a rec
 then repeat their outgoing calls, under new numbers. The idempotency key of such a call stays the
 same: it is the *parent* (the task or call that makes it) and its position among the parent's calls
 to that actor. The actor can thus deduplicate (dedup_table.py), and is told which parents have
-finished for good. Calls from several threads of one parent may get other positions in a retry.
+finished for good. A task may call in another order in its retry, so the actor matches its calls by
+their fingerprints (call_matching.py).
 
 A parent whose worker is killed reports nothing. So its id begins with its *origin*, after whose end
 it cannot run again: the owner of a task, or the actor of a call. The receiver then forgets the
@@ -27,6 +28,8 @@ from zray.protocol.method_names import POSITION_BYTES, IdempotencyKey, MethodFie
 from zray.protocol.packing import packb
 from zray.session.routes import ActorName
 
+MATCHING_VERSION = 6
+"""From this cluster version, a task's calls have fingerprints, and submitters send receipts."""
 _FEW = 8
 LANE_LEN = 1 << 32
 _LANES = (1 << 30) - 1
@@ -88,6 +91,8 @@ class IdempotencyKeys:
     def __init__(self) -> None:
         self._parent: ParentId = b""
         self._run: object = None
+        self.attempt = 0
+        """The number of the current parent's attempt among all attempts in this worker."""
         self._calls = _ParentCalls({}, {}, {})
         self._returned: dict[ParentId, _ParentCalls] = {}
         """Parents that have returned but may still be retried, because their results are unsent."""
@@ -95,6 +100,8 @@ class IdempotencyKeys:
         """Amortizes settle(), because thousands of parents may have an unanswered call."""
         self._unreported: dict[bytes, dict[ParentId, None]] = {}
         """The finished parents that have not been reported to each actor."""
+        self.unconfirmed: dict[ParentId, list[bytes]] = {}
+        """The tasks whose submitters the I/O layer must ask for a receipt, with their actors."""
 
     @property
     def has_unreported(self) -> bool:
@@ -111,6 +118,7 @@ class IdempotencyKeys:
             return False
         self.end()
         self._parent, self._run = parent, run
+        self.attempt += 1
         self._returned.pop(parent, None)
         for parents in self._unreported.values():
             parents.pop(parent, None)
@@ -174,18 +182,32 @@ class IdempotencyKeys:
             self._returned[self._parent] = self._calls
         self._parent, self._run, self._calls = b"", None, _ParentCalls({}, {}, {})
 
-    def settle(self, is_awaited: Callable[[int], bool]) -> None:
+    def settle(
+        self,
+        is_awaited: Callable[[int], bool],
+        needs_receipt: Callable[[ParentId], bool] = lambda _parent: False,
+    ) -> None:
         """Mark the returned parents as finished, except those with an unanswered call.
 
         Args:
             is_awaited: returns whether a call is unanswered, and so may be resent after a restart.
+            needs_receipt: returns whether a parent's result can be lost after it has been sent.
         """
         for parent, calls in list(self._returned.items()):
             if not any(map(is_awaited, calls.numbers.values())):
                 del self._returned[parent]
-                for actor, _lane in calls.counts:
-                    self._unreported.setdefault(actor, {})[parent] = None
+                actors = [*dict.fromkeys(actor for actor, _lane in calls.counts)]
+                if needs_receipt(parent):
+                    self.unconfirmed[parent] = actors
+                else:
+                    self.finish(parent, actors)
         self._settle_above = 2 * len(self._returned) if len(self._returned) > _FEW else 0
+
+    def finish(self, parent: ParentId, actors: list[bytes]) -> None:
+        """Queue the reports of a parent's end, unless it has begun again."""
+        if parent != self._parent and parent not in self._returned:
+            for actor in actors:
+                self._unreported.setdefault(actor, {})[parent] = None
 
     def take_finished(self) -> dict[bytes, list[ParentId]]:
         """Remove and return the finished parents to report to each actor."""

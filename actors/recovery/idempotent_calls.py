@@ -4,37 +4,49 @@ They cost a task that calls asynchronously about a third of its throughput. So c
 rerun sends none: a driver, a task without retries, or an actor without a journal.
 
 Finished parents are reported with the next call, or in a separate call after the worker has been
-idle. A task counts as finished after its result has been sent. If a peer link then loses that
-result, the task may be retried after the actor has forgotten its calls.
+idle. A task counts as finished after its result has been sent. But a peer link may lose that
+result, so a submitter on another node must first send a *receipt*. The request and the receipt
+carry all the state. If one is lost, the actor keeps the calls until the retry or the origin ends.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.client.arguments import Arguments
 from zray.client.task_context import Execution
+from zray.protocol import knobs, messages, version
 from zray.protocol.deadlines import Deadline
+from zray.protocol.ids import OBJECT_ID_BYTES, ProcessId, node_of, number_of, owner_of
 from zray.protocol.method_names import (
     POSITION_BYTES,
+    TAG,
     IdempotencyKey,
     MethodField,
     ParentId,
     as_awaited,
+    complete_prefix,
     idempotent_prefix,
     with_idempotency_key,
 )
+from zray.protocol.rows import CallingTask
+from zray.refs import ObjectRef
 from zray.session.routes import ActorRoute, persistent, sending_key
 
 from .. import current_task
 from ..execution_context import ExecutionContext
-from .idempotency_keys import IdempotencyKeys, lane_at, lane_of
+from .idempotency_keys import MATCHING_VERSION, IdempotencyKeys, lane_at, lane_of
 
 _READY = "__ray_ready__"
+_UNCONFIRMED_MAX = knobs.tunes(16, tiny=1)
+"""The number of finished tasks for which a busy worker asks for one receipt."""
+_RECEIPT_S = 1.0
+"""An exiting worker waits this long for receipts. They only let actors free memory early."""
 
 
 class IdempotentCalls:
@@ -55,6 +67,10 @@ class IdempotentCalls:
         """The task that made the last call, and its number."""
         self._prefixes: dict[tuple[bytes, str | bytes], bytes] = {}
         """The prefix of that task's method fields, by actor and method."""
+        self._attempt = b""
+        """The id of that task's attempt, or b"" if the cluster version allows no tags."""
+        self._asked: set[ProcessId] = set()
+        """The submitters that have not answered the latest requests for receipts."""
 
     def _parent_id(self) -> ParentId:
         """Return the id of the calling task or call, or b"" if it is never rerun."""
@@ -93,9 +109,10 @@ class IdempotentCalls:
             prefix = self._prefixes.get((route.identity, method))
             if prefix is not None:
                 generator, actor = self.idempotency_keys, route.identity
+                tag = self._tag(returns, args, kwargs)
                 with self._lock:
                     position = generator.next_position(actor)
-                field = prefix + position.to_bytes(POSITION_BYTES, "big")
+                field = complete_prefix(prefix, position, tag)
                 try:
                     number = call(route, field, returns, args, kwargs, retries, *rest)
                 except BaseException:
@@ -130,6 +147,8 @@ class IdempotentCalls:
                 position = journaled.before_outgoing_call(route, method, values, placed.position)
                 placed = IdempotencyKey(parent, position, placed.finished)
                 retries = persistent(retries) if route.address else retries
+            else:
+                placed.tag = self._tag(returns, args, kwargs)
             number = call(
                 route,
                 with_idempotency_key(method, placed),
@@ -146,6 +165,25 @@ class IdempotentCalls:
         self._on_sent(route, method, parent, lane_at(idempotency_key.position), number)
         return number
 
+    def _tag(self, returns: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Return the TAG of a call of the running task."""
+        if not self._attempt:
+            return b""
+        if args and isinstance(args[0], Arguments):
+            args, kwargs = _given_for(args[0])
+        values = (
+            (returns, *args, *kwargs.values(), (*kwargs,)) if kwargs else (returns, *args, None)
+        )
+        if has_refs := ObjectRef in map(type, values):
+            values = tuple(... if type(each) is ObjectRef else each for each in values)
+        try:
+            fingerprint = self._context.fingerprints.of(values)
+        except Exception:
+            # The submission explains why a value cannot be pickled. If it succeeds after all, the
+            # call matches none of another attempt.
+            fingerprint = self._context.fingerprints.of(self._attempt)
+        return TAG.pack(self._attempt, fingerprint, has_refs)
+
     def _on_sent(
         self, route: ActorRoute, method: MethodField, parent: ParentId, lane: int, number: int
     ) -> None:
@@ -161,7 +199,11 @@ class IdempotentCalls:
     ) -> IdempotencyKey:
         self.has_unreported = True
         with self._lock:
-            if not self.idempotency_keys.begin(parent, self._context.queue.running):
+            has_returned = self.idempotency_keys.begin(parent, self._context.queue.running)
+            if self._context.journaled is None and version.in_use() >= MATCHING_VERSION:
+                count = self.idempotency_keys.attempt % (1 << 32)
+                self._attempt = self._runtime.connection.process + count.to_bytes(4)
+            if not has_returned:
                 return self.idempotency_keys.next(route.identity, lane, route.name)
         # Report the returned parents now, because the actor keeps their outcomes until then.
         self._flush_results()
@@ -192,12 +234,47 @@ class IdempotentCalls:
     def _settle(self) -> None:
         """Mark returned parents as finished, if their results have been sent or journaled."""
         journaled = self._context.journaled
-        if journaled is not None or self._context.has_sent_all:
+        if journaled is not None:
+            with self._lock:
+                self.idempotency_keys.settle(journaled.may_repeat)
+        elif self._context.has_sent_all:
             is_pending = self._runtime.session.actors.by_number.__contains__
             with self._lock:
-                self.idempotency_keys.settle(
-                    is_pending if journaled is None else journaled.may_repeat
-                )
+                self.idempotency_keys.settle(is_pending, self._needs_receipt)
+            if len(self.idempotency_keys.unconfirmed) >= _UNCONFIRMED_MAX:
+                self._ask_for_receipts()
+
+    def _needs_receipt(self, task: ParentId) -> bool:
+        is_remote = node_of(task[-OBJECT_ID_BYTES:]) != self._runtime.connection.node
+        return is_remote and version.in_use() >= MATCHING_VERSION
+
+    def _ask_for_receipts(self) -> None:
+        with self._lock:
+            tasks, self.idempotency_keys.unconfirmed = self.idempotency_keys.unconfirmed, {}
+        rows: dict[ProcessId, list[CallingTask]] = {}
+        for parent, actors in tasks.items():
+            task = parent[-OBJECT_ID_BYTES:]
+            row = CallingTask(number_of(task), parent, actors)
+            rows.setdefault(owner_of(task), []).append(row)
+        self._asked = {*rows}
+        with self._runtime.lock:
+            for submitter, asked in rows.items():
+                self._runtime.session.outbox.message(submitter, messages.AskReceipt(asked))
+
+    def on_receipt(self, submitter: ProcessId, message: messages.Receipt) -> None:
+        """Handle RECEIPT (any thread)."""
+        with self._lock:
+            for task in message.tasks:
+                self.idempotency_keys.finish(task.parent, task.actors)
+        self._asked.discard(submitter)
+        self._context.call_soon(partial(setattr, self, "has_unreported", True))
+
+    def report_before_exit(self) -> None:
+        """Report the tasks of a worker that may never have been idle."""
+        self.report_finished()
+        if self._asked:
+            self._runtime.receiver.wait_for_work(lambda: not self._asked, _RECEIPT_S)
+        self.report_finished()
 
     def report_finished(self) -> None:
         """Report all finished parents. This is called after the worker has been idle."""
@@ -208,6 +285,8 @@ class IdempotentCalls:
         with self._lock:
             self.idempotency_keys.end()
         self._settle()
+        if self.idempotency_keys.unconfirmed:
+            self._ask_for_receipts()
         with self._lock:
             finished = self.idempotency_keys.take_finished()
         for actor, parents in finished.items():
@@ -233,6 +312,17 @@ class IdempotentCalls:
         with runtime.lock:
             runtime.session.references.unhandled_errors.ignore(number)
         runtime.garbage.append(number)
+
+
+def _given_for(arguments: Arguments) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the values of arguments that a group or a timer has encoded already."""
+    match arguments.plain:
+        case (tuple() as args, dict() as kwargs):
+            return args, kwargs
+        case tuple() as args:
+            return args, {}
+        case other:
+            return (other,), {}
 
 
 def _values_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:

@@ -193,8 +193,8 @@ RECOVERY = (
     Fault(
         "a retried task's call is not deduplicated",
         "actors/recovery/dedup_table.py",
-        "        finished_call = self.get(idempotency_key)\n",
-        "        return None\n",
+        "        return calls is None or (\n",
+        "        return True or (\n",
         _CALLERS + "test_a_retried_task_does_not_repeat_its_actor_calls",
     ),
     Fault(

@@ -25,6 +25,7 @@ from tests.sim.runtime import SimHandle, SimRuntime
 from tests.sim.scripts import Scripts
 from tests.sim.values import pack, unpack, user_error
 from zray.actors.actor_call import ActorCall, deliveries_of
+from zray.actors.fingerprints import Fingerprints
 from zray.actors.methods.instance import Instance
 from zray.actors.result_batcher import ResultBatcher
 from zray.actors.work_queue import ActorEnd, LoadedTaskClass, TaskRange, WorkQueue
@@ -95,6 +96,8 @@ class SimWorker(SimRuntime):
         effect."""
         super().__init__(world, identity)
         self.context = SimExecutionContext(self)
+        self.context.runtime.objects.capacity_bytes = 1 << 40
+        self.context.fingerprints = Fingerprints(self.context.runtime)
         self.incarnations = self.context.actors.incarnations
         self.dispatcher = self.context.actors.dispatcher
         self.journals: list[SimJournal] = []

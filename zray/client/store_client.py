@@ -66,7 +66,7 @@ class StoreClient:
         self.extents = BufferPool(connection, sender, rpc)
         self.private_extents: dict[int, tuple[int, int]] = {}
         """The offset and size of each private object's extent, by object number."""
-        self.before_result: Callable[[ObjectId], None] | None = None
+        self.before_result: Callable[[ObjectId, blob.Encoded], None] | None = None
         """A worker's callback for each result that is about to be registered with the node."""
         self.cached_views: dict[RefKey, CachedView] = {}
         """Open views for the next value_cached(). A thread pops a view to use it exclusively."""
@@ -223,7 +223,7 @@ class StoreClient:
         offset, _extent_bytes = self.write(encoded)
         connection, assign = self._connection, (self.extents.assign_step(offset),)
         if self.before_result is not None:
-            self.before_result(result_id)
+            self.before_result(result_id, encoded)
         with connection.lock:
             fields = (result_id, offset, encoded.nbytes, contained, holder, push, attempt)
             connection.session.outbox.call(messages.Register(*fields), then=assign)

@@ -38,6 +38,7 @@ from .rows import (
     ActorStatus,
     Batch,
     BlockedCall,
+    CallingTask,
     CallsToKeep,
     ErrorRow,
     FunctionUse,
@@ -239,6 +240,14 @@ class ResultCredit(ToWorker, tag=31):
     nbytes: Count
 
 
+class Receipt(ToWorker, tag=199):
+    """The reply to ASK_RECEIPT: those of its tasks that have an outcome, and so get no retry."""
+
+    sender = "client"
+    since = 6
+    tasks: list[CallingTask]
+
+
 class ConsumerDied(ToWorker, tag=27):
     """The reply to PROBE_CONSUMER if the consumer or its node has gone. The generator stops."""
 
@@ -331,6 +340,14 @@ class AskReceived(ToClient, tag=28):
     sender = "node"
     worker: ProcessId
     batches: list[Count]
+
+
+class AskReceipt(ToClient, tag=198):
+    """Asks whether the results of these tasks have arrived, so actors can forget their calls."""
+
+    sender = "worker"
+    since = 6
+    tasks: list[CallingTask]
 
 
 class TaskFailed(ToClient, tag=11):

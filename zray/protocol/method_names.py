@@ -5,11 +5,13 @@ No other package knows these encodings:
     "name" or "name@group"
     [name, group, options]                                 packed with msgpack
     [name, group, options, [finished, parent, position]]   the same with an idempotency key
+    [name, group, options, [...], tag]                     a task's call, from cluster version 6
 
 The option "key" addresses one key of KeyedActors. The functions trust their input, except
 parse_untrusted().
 """
 
+import struct
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
@@ -51,6 +53,12 @@ POSITION_BYTES = 8
 calls to one method, so neither side packs or parses it for each call."""
 _LIST_OF_THREE, _LIST_OF_FOUR, _EIGHT_BYTES = b"\x93", b"\x94", b"\xcf"
 _PARENT_AND_POSITION_BYTES = 16 + len(_EIGHT_BYTES) + POSITION_BYTES
+TAG = struct.Struct(">12sQ?")
+"""The tag of a task's call has the attempt, the fingerprint of the arguments, and whether some of
+those are references, whose values only the receiver knows."""
+ATTEMPT_BYTES = 12
+_LIST_OF_FIVE, _TAG_HEADER = b"\x95", bytes((0xC4, TAG.size))
+_TAG_AT, _TAG_HEADER_AT = -TAG.size, -TAG.size - len(_TAG_HEADER)
 _CLIENT = CLIENT.encode()
 STAMP_BYTES = STAMP.encode()
 """A field without these bytes has no stamp."""
@@ -68,6 +76,8 @@ class IdempotencyKey(Struct, gc=False):
     position: int
     finished: list[ParentId]
     """Parents that will never call again, whose entries the actor may drop."""
+    tag: bytes = b""
+    """A packed TAG. Without one, the position alone identifies the call."""
 
 
 class CallTarget(Struct, frozen=True, gc=False):
@@ -89,10 +99,16 @@ class CallTarget(Struct, frozen=True, gc=False):
 
 def target_of(field: MethodField) -> CallTarget:
     """Decode a field through a cache."""
-    if type(field) is not bytes or field[:1] != _LIST_OF_FOUR:
+    if type(field) is not bytes:
+        return _decode(field)
+    if (kind := field[:1]) == _LIST_OF_FIVE:
+        field, tag = field[:_TAG_HEADER_AT], field[_TAG_AT:]
+    elif kind == _LIST_OF_FOUR:
+        tag = b""
+    else:
         return _decode(field)
     base, parent, finished = _decode_prefix(field[:-POSITION_BYTES])
-    idempotency_key = IdempotencyKey(parent, _from_bytes(field[-POSITION_BYTES:]), finished)
+    idempotency_key = IdempotencyKey(parent, _from_bytes(field[-POSITION_BYTES:]), finished, tag)
     return CallTarget(
         base.name,
         base.group,
@@ -117,7 +133,8 @@ def _decode(field: MethodField) -> CallTarget:
 
 @lru_cache(maxsize=knobs.memoized(256))
 def _decode_prefix(prefix: bytes) -> tuple[CallTarget, ParentId, list[ParentId]]:
-    name, group, options, (finished, parent, _position) = unpackb(prefix + bytes(POSITION_BYTES))
+    untagged = _LIST_OF_FOUR + prefix[1:] + bytes(POSITION_BYTES)
+    name, group, options, (finished, parent, _position) = unpackb(untagged)
     return _decode(method_field(name, group, options)), parent, finished
 
 
@@ -184,6 +201,8 @@ def idempotency_bytes_of(field: MethodField) -> bytes:
     """Return the packed parent and position of a field, or b"" if it has no idempotency key."""
     if type(field) is bytes and field[:1] == _LIST_OF_FOUR:
         return field[-_PARENT_AND_POSITION_BYTES:]
+    if type(field) is bytes and field[:1] == _LIST_OF_FIVE:
+        return field[_TAG_HEADER_AT - _PARENT_AND_POSITION_BYTES : _TAG_HEADER_AT]
     return b""
 
 
@@ -221,13 +240,21 @@ def as_awaited(field: MethodField) -> MethodField:
     address = packb((name, group, options | {AWAITED: True}))
     if not rest:
         return address
-    ((finished, parent, position),) = rest
-    return with_idempotency_key(address, IdempotencyKey(parent, position, finished))
+    (finished, parent, position), *tag = rest
+    return with_idempotency_key(address, IdempotencyKey(parent, position, finished, *tag))
 
 
 def with_idempotency_key(field: MethodField, idempotency_key: IdempotencyKey) -> bytes:
     prefix = idempotent_prefix(field, idempotency_key.parent, idempotency_key.finished)
-    return prefix + idempotency_key.position.to_bytes(POSITION_BYTES)
+    return complete_prefix(prefix, idempotency_key.position, idempotency_key.tag)
+
+
+def complete_prefix(prefix: bytes, position: int, tag: bytes) -> bytes:
+    """Return the field that starts with an idempotent_prefix()."""
+    packed = position.to_bytes(POSITION_BYTES)
+    if not tag:
+        return prefix + packed
+    return b"".join((_LIST_OF_FIVE, prefix[1:], packed, _TAG_HEADER, tag))
 
 
 def idempotent_prefix(field: MethodField, parent: ParentId, finished: list[ParentId]) -> bytes:

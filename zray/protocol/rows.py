@@ -40,6 +40,14 @@ class FunctionUse(Row):
     class_no: Count
 
 
+class CallingTask(Row):
+    """A task that has called these journaled actors, with its id in their idempotency keys."""
+
+    number: Count
+    parent: bytes
+    actors: list[bytes]
+
+
 def check_range(low: int, high: int) -> None:
     """Raise ValueError unless [low, high) can be items of a batch."""
     if not low < high <= MAP_CHUNK_TASKS:

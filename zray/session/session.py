@@ -542,6 +542,10 @@ class Session:
         if complete := [first for first in message.batches if first not in self.tasks.batches]:
             self.outbox.message(self.node, messages.Received(message.worker, complete))
 
+    def _on_ask_receipt(self, sender: bytes, _: list[bytes], message: messages.AskReceipt) -> None:
+        finished = [each for each in message.tasks if not self.tasks.is_outstanding(each.number)]
+        self.outbox.message(sender, messages.Receipt(finished))
+
     def _fail_crashed(self, batch: TaskBatch, low: int, high: int, reason: str) -> None:
         result = self.error_outcome(
             "task", f"{reason}; max_retries={batch.task_class.max_retries} are used up"
@@ -600,6 +604,7 @@ class Session:
         messages.FlowControl: _on_flow_control,
         messages.OrphanedResults: _on_orphaned_results,
         messages.CancelRequest: _on_cancel_request,
+        messages.AskReceipt: _on_ask_receipt,
         messages.Yielded: _on_yielded,
         messages.Ping: lambda *_: None,
     }

@@ -131,10 +131,11 @@ class Replayer:
         if parts.attempts.earlier and not logged.is_cancelled:
             parts.attempts.earlier.pop(call_id_of(call), None)
         if logged.is_cancelled or call.target.name in _UNREPLAYED:
-            if (entry := deduplicator.entry_of(call)) is None:
-                executor.reply_cancelled(call)
-            elif self._commits.may_be_unsent:
-                self.replies += deduplicator.replies(call, entry)
+            for each in members_of(call):
+                if (entry := deduplicator.entry_of(each)) is None:
+                    executor.reply_cancelled(each)
+                elif self._commits.may_be_unsent:
+                    self.replies += deduplicator.replies(each, entry)
             return False
         parts.recorder.pin_earlier(logged)
         parts.recorder.load(logged)

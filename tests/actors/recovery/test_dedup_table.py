@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zray.actors.recovery.dedup_table import DedupTable, FinishedCall
+from zray.actors.recovery.call_matching import Callee, Claim, Verdict
+from zray.actors.recovery.dedup_table import RETURNED_NONE, DedupTable, FinishedCall
 from zray.journal import journal_reader
 from zray.protocol import outcome
 from zray.protocol.method_names import IdempotencyKey
@@ -25,7 +27,7 @@ class Book:
         self.records: list[tuple[int, Any]] = []
         self.dropped: list[int] = []
         self.known = DedupTable(
-            self._append, lambda _maker, position: self.dropped.append(position)
+            self._append, lambda _maker, position: self.dropped.append(position), 1 << 40
         )
 
     def _append(self, kind: int, content: Any) -> int:
@@ -92,8 +94,8 @@ def lost(book: Book, maker: bytes, positions: range) -> list[int]:
     ]
 
 
-@pytest.mark.reaches("actors.recovery.dedup_table._HEAP_BYTES_MAX", 500)
-def test_a_full_table_keeps_a_mark_for_the_parents_that_were_silent_longest() -> None:
+@pytest.mark.reaches("actors.recovery.dedup_table.BYTES_MAX", 600)
+def test_a_full_table_keeps_a_mark_for_each_evicted_parent() -> None:
     book, makers = Book(), [bytes([each]) * 16 for each in range(5)]
     for maker in makers:
         book.ran_plainly(maker, 1)
@@ -104,13 +106,13 @@ def test_a_full_table_keeps_a_mark_for_the_parents_that_were_silent_longest() ->
     assert not book.read_again().known.marks
 
 
-@pytest.mark.reaches("actors.recovery.dedup_table.BYTES_MAX", LARGE_BYTES)
-def test_a_parent_beyond_its_limit_loses_only_its_own_oldest_results() -> None:
+@pytest.mark.reaches("actors.recovery.dedup_table.BYTES_MAX", 4 * LARGE_BYTES)
+def test_a_greedy_parent_loses_only_its_own_oldest_results() -> None:
     book = Book()
     book.ran(OTHER_TASK, 1)
     for position in range(1, 8):
         outcomes = [outcome.stored(0, LARGE_BYTES)]
-        book.known.add(FinishedCall(TASK, position, "add", CALLER, 1, outcomes), call=1)
+        book.known.add(FinishedCall(TASK, position, "add", CALLER, position, outcomes), call=1)
     for each in (book, book.read_again()):
         assert (lost(each, TASK, range(1, 9)), [*each.known.parents[TASK]]) == (
             [1, 2, 3, 4],
@@ -174,3 +176,64 @@ def test_replaying_the_journal_rebuilds_the_same_table(taken: list[tuple[str, by
         # Otherwise the record is written with a later step.
         assert number != 1 or is_same_again(book)
     assert is_same_again(book)
+
+
+def test_the_entries_of_cluster_version_6_open() -> None:
+    attempt, retry = b"a" * 12, b"r" * 12
+    short = b"\1" + attempt + (7).to_bytes(8) + b"\0" + b"add\0\x80r"
+    claims = [[attempt, 2, 8, b"", 0], [retry, 1, 9, b"deferred", 0]]
+    full = msgpack.packb(["add", CALLER, 5, [outcome.REMOTE_OUTCOME], claims, [1234]])
+    book, snapshot = Book(), [4, {TASK: {1: short, 2: full}}, []]
+    book.known.read([(journal_reader.DEDUP_SNAPSHOT, snapshot)], finished=4)
+    assert book.known.at(TASK, 1).claims == [Claim(attempt, 1, 7)]
+    assert book.known.answer_to(IdempotencyKey(TASK, 1, [], retry + bytes(9))).position == 2
+    assert [*book.known.objects.values()] == [1234]
+
+
+@pytest.mark.reaches("actors.recovery.dedup_table.BYTES_MAX", 100_000)
+@pytest.mark.parametrize("size", [100, 5000, 200_000])
+def test_greedy_readers_leave_the_small_replies_of_others(size: int) -> None:
+    book = Book()
+    for position in range(1, 101):
+        book.ran_plainly(TASK, position)
+    for position in range(1, 500):
+        key = IdempotencyKey(bytes([position % (2 if size == 100 else 50)]) * 16, position, [])
+        book.known.add_plain(key, "read", b"\x80" * size, 1)
+        assert book.known.nbytes <= 100_000 + size
+    assert len(book.known.parents[TASK]) == 100
+    assert is_same_again(book)
+
+
+def run_attempt(book: Book, number: int, items: list[int], booked: list[int]) -> None:
+    """Call a method that returns None, and rebuild the table from its journal now and then."""
+    for position, item in enumerate(items, 1):
+        if (position + number) % 3 == 0:
+            book.known = DedupTable(book._append, lambda *_entry: None, 1 << 40)
+            book.known.read([*book.records], finished=1)
+        claim, table = Claim(bytes([number]) * 12, position, item, bytes([item])), book.known
+        matcher = table.matcher(IdempotencyKey(TASK, position, [], claim.attempt))
+        is_taken = table.at(TASK, position) is not None
+        verdict, at, claim = matcher.match(
+            Callee("add", None), claim, may_defer=True, is_taken=is_taken
+        )
+        if verdict is Verdict.RUN:
+            booked += claim.arguments
+            table.add(FinishedCall(TASK, at, "add", CALLER, 1, RETURNED_NONE, [claim]), call=1)
+        else:
+            table.claim(table.at(TASK, at), claim)
+
+
+@given(st.lists(st.integers(1, 6), max_size=8), st.lists(st.integers(0, 8), max_size=3), st.data())
+def test_attempts_in_any_order_book_each_item_once(items: list[int], cuts: list[int], data) -> None:
+    book, booked = Book(), list[int]()
+    for number, cut in enumerate([*cuts, len(items)]):
+        run_attempt(book, number, data.draw(st.permutations(items))[:cut], booked)
+    assert sorted(booked) == sorted(items)
+
+
+@given(st.lists(st.lists(st.integers(1, 6), max_size=8), min_size=1, max_size=4))
+def test_random_arguments_run_as_often_as_in_the_longest_attempt(attempts: list[list[int]]) -> None:
+    book, booked = Book(), list[int]()
+    for number, items in enumerate(attempts):
+        run_attempt(book, number, items, booked)
+    assert len(booked) == max(map(len, attempts))

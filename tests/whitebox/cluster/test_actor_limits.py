@@ -63,7 +63,7 @@ def test_a_retried_task_pays_once(tmp_path):
     assert payments_after_retries(tmp_path) == ["a", "b", "c"]
 
 
-@pytest.mark.reaches("actors.recovery.dedup_table._HEAP_BYTES_MAX", 2500)
+@pytest.mark.reaches("actors.recovery.dedup_table.BYTES_MAX", 2500)
 def test_a_retried_task_pays_once_beside_more_results_than_the_table_holds(tmp_path):
     assert payments_after_retries(tmp_path) == ["a", "b", "c"]
 

@@ -1,0 +1,66 @@
+"""An actor keeps the calls of a task until the task's submitter has its result."""
+
+import pytest
+
+import zray
+from tests.sim.programs import await_note, call, is_noted, near, note, note_once
+from tests.sim.scenario import scenario
+from zray.client import global_state
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+
+class Ledger:
+    def __init__(self):
+        self.rows = []
+
+    def book(self, row):
+        self.rows.append(row)
+        return self.rows
+
+    def parents(self):
+        (instance,) = global_state.runtime().hooks.worker.actors.instances.values()
+        return len(instance.recovery.parts.deduplicator.table.parents)
+
+
+def book(ledger):
+    rows = zray.get(ledger.book.remote("a"))
+    note("booked" if note_once("first") else "retried")
+    await_note("return")
+    return rows
+
+
+@pytest.mark.parametrize("fault", ["link ends", "node dies"])
+@scenario
+def test_a_task_whose_result_is_lost_in_flight_books_once(cluster, fault):
+    host, home, away = (cluster.start(2) for _ in range(3))
+    with cluster.driver(home):
+        ledger = zray.remote(Ledger).options(recovery="state", **near(host)).remote()
+        rows = call.options(**near(away)).remote(book, ledger)
+        await_note("booked")
+        cluster.partition(away, home)
+        note("return")
+        cluster.sleep(1.2)  # The worker is idle, and can reach the actor.
+        if fault == "link ends":
+            cluster.end_link(away, home)
+            cluster.end_link(home, away)
+        else:
+            cluster.kill(away)
+            cluster.run_until(lambda: is_noted("retried"))
+        cluster.heal()
+        assert zray.get(rows) == ["a"]
+        assert is_noted("retried")
+        cluster.run_until(lambda: not zray.get(ledger.parents.remote()))
+
+
+@pytest.mark.parametrize("options", [{}, {"max_calls": 1}])
+@scenario
+def test_an_actor_forgets_the_tasks_of_a_remote_submitter(cluster, options):
+    home, away = cluster.start(), cluster.start()
+    note("return")
+    with cluster.driver(home):
+        ledger = zray.remote(Ledger).options(recovery="state").remote()
+        task = zray.remote(**options, **near(away, soft=False))(book)
+        zray.get([task.remote(ledger) for _ in range(20)])
+        cluster.sleep(5)
+        cluster.run_until(lambda: not zray.get(ledger.parents.remote()), 10)
