@@ -109,7 +109,7 @@ class IdempotentCalls:
             prefix = self._prefixes.get((route.identity, method))
             if prefix is not None:
                 generator, actor = self.idempotency_keys, route.identity
-                tag = self._tag(returns, args, kwargs)
+                tag = self._tag_of(returns, args, kwargs)
                 with self._lock:
                     position = generator.next_position(actor)
                 field = complete_prefix(prefix, position, tag)
@@ -148,7 +148,7 @@ class IdempotentCalls:
                 placed = IdempotencyKey(parent, position, placed.finished)
                 retries = persistent(retries) if route.address else retries
             else:
-                placed.tag = self._tag(returns, args, kwargs)
+                placed.tag = self._tag_of(returns, args, kwargs)
             number = call(
                 route,
                 with_idempotency_key(method, placed),
@@ -165,7 +165,7 @@ class IdempotentCalls:
         self._on_sent(route, method, parent, lane_at(idempotency_key.position), number)
         return number
 
-    def _tag(self, returns: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+    def _tag_of(self, returns: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Return the TAG of a call of the running task."""
         if not self._attempt:
             return b""
