@@ -15,6 +15,7 @@ Files:
     kept_calls.py         receives the calls that a node keeps for an exited caller
     values.py             loads arguments and encodes results
     fingerprints.py       shows whether two attempts have produced the same value
+    origins.py            the provenance of the references that a task or call has created
     multiple_returns.py   splits a result into its `num_returns` values
     generators.py         runs generators and sends their items
     stream_items.py       keeps the items of a generator for a repeat of its call

@@ -1,127 +1,198 @@
-"""Checksums of tasks' results, which show whether another attempt has produced the same value.
+"""Fingerprints, which show whether another attempt has produced the same value.
 
-A reference that the task has created has another id in each attempt. It stands for its value
-instead, or for the function and the arguments of its task.
+A fingerprint is a content hash in which a reference stands for its origin (origins.py). Results,
+items, and the arguments of calls and steps all use it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from functools import partial
+from threading import get_ident
 from typing import Any
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
+from zray.actor.handle import ActorMethod
+from zray.client.arguments import Arguments
 from zray.client.core_worker import CoreWorker
 from zray.errors import ZrayError
-from zray.protocol import knobs, outcome
+from zray.protocol import outcome
 from zray.protocol.fields import COUNT_BOUND
-from zray.protocol.ids import task_number_of
+from zray.protocol.ids import is_external_process, owner_of, task_number_of
 from zray.refs import ObjectRef
-from zray.serialization import blob, reducers
-from zray.serialization.content_hash import content_hash
+from zray.serialization import blob
+from zray.serialization.content_hash import ContentHasher, Hole, hash_of_atoms
+from zray.session.reference_counter import RefKey
 
-_USUAL_SIZES = (1 << 20, 1 << 28)
-"""The sizes of the pickle and of the blob that are assumed without an encoding."""
-_REFS_MAX = knobs.raises(100_000)
-"""The references of one task whose checksums are kept. If a result contains an older one that is
-still pending, that result counts as different in each attempt."""
+from . import current_task
+from .origins import Origin, Origins, running_origins
+
+Mark = int | bytes | None
+"""What stands for a reference in a journal: the checksum of its origin, or else its id if that has
+a fixed position in the value."""
+_UNREADABLE = 1
 
 
 class Fingerprints:
-    """Computes the checksums of one worker."""
+    """Computes the fingerprints of one worker. None of them is zero."""
 
     def __init__(self, runtime: CoreWorker) -> None:
-        self._runtime = runtime
-        self._of_refs: dict[int, int] | None = None
-        """By task number, the checksums of the running task's references, if those count."""
+        self.runtime = runtime
 
     def of(self, value: Any, *, opaque: Collection[int] = ()) -> int:
-        """Return the fingerprint of a value. It is never zero.
+        """Return the fingerprint of a value.
 
         Args:
             opaque: the id() of each object that counts only by its class, as a lock does.
         """
-        return content_hash(value, self._of_handle, *_USUAL_SIZES, opaque) % COUNT_BOUND or 1
+        if (checksum := hash_of_atoms(value)) is None:
+            inputs: list[RefKey] = []
+            checksum = ContentHasher(partial(self._of_handle, inputs), opaque).hash(value)
+            if inputs:
+                self.runtime.hooks.on_unreplayable()  # The references of a replay have no origins.
+        return checksum % COUNT_BOUND or 1
+
+    def split(self, value: Any) -> tuple[int, list[Mark], list[ObjectRef[Any]]]:
+        """Return the fingerprint of a value without its references, their marks, and those."""
+        if (checksum := hash_of_atoms(value)) is not None:
+            return checksum, [], []
+        hasher = ContentHasher(self._hole_of)
+        checksum, holes = hasher.hash(value), hasher.holes
+        marks = [each.rank or (None if each.is_in_set else each.value.id) for each in holes]
+        return checksum, marks, [each.value for each in holes]
+
+    def of_result(self, value: Any, encoded: blob.Encoded) -> int:
+        """Return the fingerprint of a task's result, given its encoding too."""
+        if type(value) not in blob.PLAIN:
+            hasher = ContentHasher(partial(self._of_handle, []), is_strict=True)
+            return hasher.hash(value) % COUNT_BOUND or 1
+        hashed = xxh3_64(encoded.inband)
+        for buffer in encoded.buffers:
+            hashed.update(buffer)
+        return hashed.intdigest() % COUNT_BOUND or 1
+
+    def of_value(self, key: RefKey, inputs: list[RefKey] | None = None) -> int | None:
+        """Return the fingerprint of a reference's value, or None if it is pending or dropped."""
+        runtime, references = self.runtime, self.runtime.session.references
+        with runtime.lock:
+            if (result := runtime.results.get(key)) is None:
+                return None
+            if result[0] == outcome.ERROR:
+                return _UNREADABLE
+            if result[0] not in outcome.VALUES:
+                references.restore(key)
+                _keepalive: ObjectRef[Any] = ObjectRef(runtime, key)
+        try:
+            value = runtime.objects.value(key, result)
+        except ZrayError:  # Only its receiver may have what it needs.
+            return _UNREADABLE
+        return self._hash(value, [] if inputs is None else inputs)
+
+    def of_computed(self, key: RefKey) -> int | None:
+        """Do as of_value() does, but fetch no large result whose task has sent its fingerprint."""
+        return self.runtime.session.references.checksums.get(key) or self.of_value(key)
+
+    # -- Origins ---------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Count the references that a task with several results creates, until end().
+        """Record the origins of the running stream, or of the running task's several results.
 
         A task with one result does without that cost, because its result is replaced anyway.
         """
-        self._of_refs, self._runtime.hooks.on_task = {}, self._on_task
+        running_origins().is_compared = True
+        self.runtime.hooks.on_work = self.on_work
 
     def end(self) -> None:
-        self._of_refs = self._runtime.hooks.on_task = None
+        """Stop recording, after a task."""
+        self.runtime.hooks.on_work = None
+        if (execution := current_task.current()) is not None:
+            execution.origins = None
 
-    def _on_task(self, number: int, call: Any) -> None:
-        if (checksum := self._hash(call, *_USUAL_SIZES)) is not None:
-            self._remember(number, checksum)
+    def follow_journaled_calls(self) -> None:
+        """Record the origins and the reads of all calls, in a worker of journaled actors."""
+        self.runtime.hooks.on_work, self.runtime.hooks.on_read = self.on_work, self.on_read
 
-    def _remember(self, number: int, checksum: int) -> None:
-        if (known := self._of_refs) is not None:
-            known[number] = checksum
-            if len(known) > _REFS_MAX:
-                knobs.reached("_REFS_MAX")
-                self._of_refs = dict([*known.items()][len(known) // 2 :])
+    def on_put(self, number: int) -> None:
+        running_origins().add(number, Origin(None, is_put=True))
 
-    def of_result(self, value: Any, encoded: blob.Encoded) -> int:
-        """Return the checksum of a result and its encoding. It is never zero."""
-        checksum = None
-        if type(value) is blob.EncodedSnapshot:  # Its generator may have changed it since.
-            checksum = self._of_snapshot(encoded)
-        elif type(value) not in blob.PLAIN:
-            checksum = self._hash(value, len(encoded.inband), encoded.nbytes)
-        if checksum is None:
-            hashed = xxh3_64(encoded.inband)
-            for buffer in encoded.buffers:
-                hashed.update(buffer)
-            checksum = hashed.intdigest()
-        return checksum % COUNT_BOUND or 1
+    def on_work(self, number: int, callee: Any, args: Any, kwargs: Any) -> None:
+        """Record the origin of a task or an actor call, before its arguments can change."""
+        origins = running_origins()
+        checksum = origins.journaled_calls.pop(get_ident(), 0)
+        if checksum and type(callee) is ActorMethod and callee._route.is_journaled:
+            origins.add(number, Origin(checksum))
+        elif origins.is_compared or self.runtime.hooks.recorder is not None:
+            inputs: list[RefKey] = []
+            is_encoded = args and isinstance(args[0], Arguments)
+            values = args[0].plain if is_encoded else (args, kwargs) if kwargs else args
+            checksum = extended(self._hash(callee, inputs), self._hash(values, inputs))
+            origins.add(number, Origin(checksum, inputs, may_differ=True))
+            for key in inputs:
+                origins.inputs.setdefault(key)
+            self._keep_read_inputs(origins, inputs)
 
-    def _of_snapshot(self, encoded: blob.Encoded) -> int | None:
-        try:
-            value = blob.decode(blob.to_bytes(encoded))
-        except ZrayError:  # Only its reader may have what it needs.
+    def on_read(self, refs: Iterable[Any]) -> None:
+        """Record that a journaled call has waited, and has got the values of these references."""
+        origins, results = running_origins(), self.runtime.results
+        keys = [ref.key for ref in refs if ref.key in results]
+        observed = origins.ancestors(keys, skipped=origins.observed, last=origins.passed)
+        origins.observed |= dict.fromkeys(observed, False) | dict.fromkeys(keys, True)
+        if origins.inputs:
+            self._keep_read_inputs(origins, keys)
+        if origins.after_read is not None:
+            origins.after_read(observed)
+
+    def _keep_read_inputs(self, origins: Origins, keys: list[RefKey]) -> None:
+        """The call may drop such an input before it passes on what was computed from it."""
+        for key in keys:
+            if origins.observed.get(key) and origins.inputs.get(key, 0) is None:
+                origins.inputs[key] = self.of_computed(key)
+
+    def of_origin(self, origins: Origins, key: RefKey) -> int | None:
+        if type(key) is not int or (origin := origins.of(key)) is None:
             return None
-        return self._hash(value, len(encoded.inband), encoded.nbytes)
+        if origin.checksum is None:
+            origin.inputs = inputs = list[RefKey]()
+            origin.checksum = self.of_value(key, inputs) or _UNREADABLE
+        return extended(origin.checksum, key - task_number_of(key))
 
-    def _hash(self, value: Any, inband_bytes: int, nbytes: int) -> int | None:
-        try:
-            return content_hash(value, self._of_handle, inband_bytes, nbytes)
-        except Exception:
-            # A reducer has failed at its second call. Each caller's substitute can only give a
-            # false alarm, which is better than failing the task now.
-            return None
+    # -- References and handles ------------------------------------------------------------------
 
-    def _of_handle(self, handle: Any) -> Any:
-        if type(handle) is ObjectRef:
-            return self._of_ref(handle)
-        refs: list[ObjectRef[Any]] = []
-        reducers.reducers_of_refs[type(handle)](handle, refs)
-        actors = [each.id for each in refs if type(each.key) is not int]
-        return actors, getattr(handle, "__dict__", {}).get("_key")
+    def _hash(self, value: Any, inputs: list[RefKey]) -> int:
+        return hash_of_atoms(value) or ContentHasher(partial(self._of_handle, inputs)).hash(value)
 
-    def _of_ref(self, ref: ObjectRef[Any]) -> Any:
-        number, runtime = ref.key, self._runtime
-        if type(number) is not int:
-            return ref.id
-        if self._of_refs is None:
-            return None
-        task = task_number_of(number)
-        if task not in self._of_refs:
-            result = runtime.results.get(number)
-            is_readable = result is not None and result[0] != outcome.ERROR and number == task
-            value = self._value_hash(number, result) if result and is_readable else None
-            if value is None:
-                return ref.id  # Nothing shows that another attempt will get the same.
-            self._remember(task, value)
-        return self._of_refs[task], number - task
+    def _hole_of(self, handle: Any) -> Any:
+        if type(handle) is not ObjectRef:
+            return self._of_actor(handle)
+        return Hole(handle, self.of_origin(running_origins(), handle.key) or 0)
 
-    def _value_hash(self, number: int, result: bytes) -> int | None:
-        try:
-            return self._hash(self._runtime.objects.value(number, result), *_USUAL_SIZES)
-        except ZrayError:
-            return None
+    def _of_handle(self, inputs: list[RefKey], handle: Any) -> Any:
+        if type(handle) is not ObjectRef:
+            return self._of_actor(handle)
+        key, origins = handle.key, running_origins()
+        if (checksum := self.of_origin(origins, key)) is not None:
+            inputs.append(key)
+            return checksum
+        if self.runtime.hooks.recorder is not None:
+            return None  # A resume gives the references in the state new ids.
+        if type(key) is not int:
+            return handle.id
+        # Nothing shows that another attempt will get the same value for a pending reference.
+        return (self.of_value(key) or handle.id) if origins.is_compared else None
+
+    def _of_actor(self, handle: Any) -> Any:
+        """Return the identity of an actor if each attempt has the same one, and the key."""
+        route, execution = handle._route, current_task.current()
+        owner = owner_of(route.actor)
+        if execution is None or not execution.info.actor_id:
+            is_stable = owner != self.runtime.session.process
+        else:  # An earlier incarnation may have created it, or an earlier run of the program.
+            spec = execution.info.spec
+            is_stable = is_external_process(owner) and not (spec.durable or spec.detached)
+        identity = route.identity if is_stable or route.durable else None
+        name = handle._name if type(handle) is ActorMethod else not identity and handle._class_name
+        return identity, handle._key, name
 
 
 def extended(prefix: int, item: int) -> int:

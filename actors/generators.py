@@ -18,6 +18,7 @@ from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import return_number
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
+from zray.protocol.specs import FINGERPRINTS, checksums_in_use
 
 from .fingerprints import extended
 from .tasks.cancellation import END, advance
@@ -32,6 +33,49 @@ if TYPE_CHECKING:
 _READ_INTERVAL_S = 0.0005
 """A generator that never waits looks for its consumer's messages at most this often."""
 _STALL_CHECK_S = 1.0
+
+
+class ItemSender:
+    """Sends the items of one stream, with their running checksum if it may be retried."""
+
+    def __init__(
+        self,
+        runner: GeneratorRunner,
+        client: bytes,
+        number: int,
+        call: ActorCall | None,
+        method: Method | None,
+    ) -> None:
+        self._values, self._outbound = runner.values, runner.outbound
+        self._client, self._number, self._call = client, number, call
+        self.count = self._checksum = 0
+        if method is None:
+            work = runner.values.work
+            self._is_compared = work is not None and work.task_class.is_compared
+        else:
+            self._is_compared = method.is_compared and checksums_in_use() == FINGERPRINTS
+            if self._is_compared:
+                runner.values.fingerprints.begin()
+
+    def send(self, value: Any) -> None:
+        values, client, call, before = self._values, self._client, self._call, self._checksum
+        item = return_number(self._number, self.count + 1)
+        if call is not None:
+            result = (call.items or values).make_outcome(value, client, item, call.method)
+            if self._is_compared:
+                self._checksum = extended(before, values.fingerprints.of(value))
+        elif self._is_compared:
+            result, of_item = values.make_item(value, client, item)
+            self._checksum = extended(before, of_item)
+        else:
+            result = values.make_outcome(value, client, item)
+        self._outbound.send_item(client, self._number, self.count, result, before, self._checksum)
+        self.count += 1
+
+    def end(self) -> None:
+        """Report that the generator has returned."""
+        if self._is_compared:
+            self._outbound.end_items(self._client, self._number, self.count, self._checksum)
 
 
 class GeneratorRunner:
@@ -51,7 +95,7 @@ class GeneratorRunner:
             while not receiver.wait_until(lambda: call.is_cancelled or ready(), stall.step_s):
                 stall.check()
 
-        return self.run(generator, call.client, call.number, method.backlog, call, wait)
+        return self.run(generator, call.client, call.number, method.backlog, call, wait, method)
 
     def run(
         self,
@@ -61,27 +105,18 @@ class GeneratorRunner:
         backlog: int,
         call: ActorCall | None = None,
         wait: Callable[[Callable[[], bool]], object] | None = None,
+        method: Method | None = None,
     ) -> int:
         """Send the items of an iterable, blocking for backpressure, and return their count."""
         outbound, receiver = self.outbound, self.outbound.runtime.receiver
-        method = "" if call is None else call.method
         kept = None if call is None else call.items
-        iterator, make_outcome = iterator_of(generator), (kept or self.values).make_outcome
+        iterator, items = iterator_of(generator), ItemSender(self, client, number, call, method)
         outbound.begin_stream(client, number)
         index, read_at = 0, 0.0
-        work, checksum = self.values.work, 0
-        is_compared = call is None and work is not None and work.task_class.is_compared
         spare = 0 if kept is None else min(backlog, GENERATOR_BACKLOG_MAX)
         try:
             while (value := advance(iterator)) is not END:
-                item = return_number(number, index + 1)
-                before = checksum
-                if is_compared:
-                    result, of_item = self.values.make_item(value, client, item)
-                    checksum = extended(before, of_item)
-                else:
-                    result = make_outcome(value, client, item, method)
-                outbound.send_item(client, number, index, result, before, checksum)
+                items.send(value)
                 index += 1
                 if (now := time.monotonic()) >= read_at:
                     read_at = now + _READ_INTERVAL_S
@@ -95,8 +130,8 @@ class GeneratorRunner:
                     if kept is not None:
                         kept.is_cut = True
                     break
-            if is_compared and value is END:
-                outbound.end_items(client, number, index, checksum)
+            if value is END:
+                items.end()
         finally:
             outbound.end_stream(client, number)
             close = getattr(iterator, "close", None)
@@ -122,17 +157,17 @@ class GeneratorRunner:
         """Send the items of a sync or async iterable without blocking the event loop."""
         outbound, client, number, backlog = self.outbound, call.client, call.number, method.backlog
         outbound.begin_stream(client, number)
-        index = 0
+        index, items = 0, ItemSender(self, client, number, call, method)
         try:
             async for value in iterate_async(generator):
-                item = return_number(number, index + 1)
-                result = self.values.make_outcome(value, client, item, call.method)
+                items.send(value)
                 index += 1
-                outbound.send_item(client, number, index - 1, result)
                 if not outbound.has_credit(client, number, index, backlog):
                     await self._wait_for_credit(call, method, index)
                 if outbound.is_abandoned(client, number):
                     break
+            else:
+                items.end()
         finally:
             outbound.end_stream(client, number)
             if hasattr(generator, "aclose"):

@@ -20,6 +20,7 @@ from typing import Any
 from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.compat import legacy_arguments
+from zray.compat.legacy_results import ResultChecksums
 from zray.protocol import knobs, messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues, stored_inputs, unpack_record
 from zray.protocol.attempts import attempt_id
@@ -115,6 +116,8 @@ class ValueIO:
         self._credit: dict[tuple[bytes, int | str], int] = {}
         """The bytes that each caller accepts eagerly from each function (eager_results.py)."""
         self.fingerprints = Fingerprints(runtime)
+        runtime.hooks.on_put = self.fingerprints.on_put
+        self._old_checksums = ResultChecksums(runtime)
         self._serials = itertools.count()
 
     def load_arguments(
@@ -452,10 +455,16 @@ class ValueIO:
         encoded = encode_result(value, method)
         return self._outcome_of(value, encoded, client, number, method, is_recorded=is_recorded)
 
+    @property
+    def task_checksums(self) -> Fingerprints | ResultChecksums:
+        """The kind of checksum that all attempts of the running task compute."""
+        is_old = self.work is not None and self.work.task_class.has_old_checksums
+        return self._old_checksums if is_old else self.fingerprints
+
     def make_item(self, value: Any, client: bytes, number: int) -> tuple[bytes, int]:
         """Encode an item of a task's generator, and return its checksum too."""
         encoded = blob.encode(value)
-        checksum = self.fingerprints.of_result(value, encoded)
+        checksum = self.task_checksums.of_result(value, encoded)
         return self._outcome_of(value, encoded, client, number, checksum=checksum), checksum
 
     def _outcome_of(
@@ -488,7 +497,7 @@ class ValueIO:
                 runtime.connection.welcome["in_cluster"],
             )
             if in_cluster and not checksum and work is not None and work.task_class.is_compared:
-                checksum = self.fingerprints.of_result(value, encoded)
+                checksum = self.task_checksums.of_result(value, encoded)
             attempt = attempt_id(process, next(self._serials), checksum)
             result = runtime.objects.write_result(
                 encoded, result_id, holder, nested_ids, attempt, push=is_wanted

@@ -91,8 +91,8 @@ def put(value: Any) -> Any:
             if recorder is not None and recorder.is_recording():
                 return recorder.put(sys._getframe(1).f_code.co_name, partial(put, value))
             ref: ObjectRef[Any] = current.objects.put(value, partial(ObjectRef, current))
-            if recorder is not None:
-                recorder.on_put(ref)
+            if current.hooks.on_put is not None and type(ref.key) is int:
+                current.hooks.on_put(ref.key)
             return ref
     except errors.ReentrantWaitError:
         pass  # A signal handler needs store memory, but has interrupted a request of its thread.
@@ -148,14 +148,17 @@ def wait(
             return ready, others
         runtime().hooks.on_unreplayable()
     is_short = len(ref_list) <= _FAST_WAIT_REFS_MAX and fetch_local
+    result = None
     if is_short and current is not None and current.connection.node_died is None:
         result = _split_ready(current, ref_list, num_returns)
-        if result is not None:
-            return result
-    from zray.client.wait import split  # A program that never blocks in wait() skips this import.
+    if result is None:
+        from zray.client.wait import split  # A program that never blocks in wait() skips this.
 
-    keys, generators = check_refs(ref_list, "wait")
-    return split(runtime(), ref_list, keys, generators, num_returns, timeout, fetch=fetch_local)
+        keys, streams = check_refs(ref_list, "wait")
+        result = split(runtime(), ref_list, keys, streams, num_returns, timeout, fetch=fetch_local)
+    if current is not None and current.hooks.on_read is not None:
+        current.hooks.on_read(())
+    return result
 
 
 def check_refs(refs: list[Any], function: str) -> tuple[list[Any], list[Any]]:

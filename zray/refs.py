@@ -156,7 +156,19 @@ class ObjectRef(Generic[T_co]):
     def __await__(self) -> Generator[Any, None, T_co]:
         if self.client.hooks.check_await is not None:
             self.client.hooks.check_await(self.key)
+        if self.client.hooks.on_read is not None:
+            return self._await_then(self.client.hooks.on_read)
         return asyncio_future_of(self).__await__()
+
+    def _await_then(self, on_read: Callable[[Sequence[Any]], None]) -> Generator[Any, None, T_co]:
+        """Report the read from the awaiting task. A callback of the loop gets the value."""
+        try:
+            value: T_co = yield from asyncio_future_of(self).__await__()
+        except Exception:
+            on_read((self,))
+            raise
+        on_read((self,))
+        return value
 
     def as_future(self) -> asyncio.Future[T_co]:
         """Return an asyncio future for the value, on this thread's event loop, running or not."""

@@ -21,7 +21,7 @@ from zray.client.method_signature import positional_bounds
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.options.table import TaskOptions, holds_devices
-from zray.protocol import knobs
+from zray.protocol import knobs, specs
 from zray.protocol.packing import packb
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
@@ -377,8 +377,8 @@ class RemoteFunction(CalledWithOptions):
             return refused(error, returns)
         if runtime.hooks.worker is not None:
             runtime.hooks.worker.on_submitted(number)
-            if runtime.hooks.on_task is not None:
-                runtime.hooks.on_task(number, (self._function, args, kwargs))
+            if runtime.hooks.on_work is not None:
+                runtime.hooks.on_work(number, self._function, args, kwargs)
         if returns == 1:
             return ObjectRef(runtime, number)
         return refs_of(runtime, number, returns)
@@ -514,7 +514,7 @@ class RemoteFunction(CalledWithOptions):
             speculate=options.speculate,
             auto_resources=options.auto_resources,
             has_task_names=self._has_names,
-            any_attempt=options.any_attempt,
+            comparison=specs.ANY_ATTEMPT if options.any_attempt else specs.checksums_in_use(),
         )
         return code.classes.get(runtime, spec)
 

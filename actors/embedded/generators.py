@@ -12,11 +12,10 @@ from collections.abc import Callable, Container, Iterator
 from typing import Any
 
 from zray.client.task_context import Execution
-from zray.protocol.ids import return_number
 
 from .. import current_task
 from ..actor_call import ActorCall
-from ..generators import GeneratorRunner, iterator_of
+from ..generators import GeneratorRunner, ItemSender, iterator_of
 from ..methods.instance import Method
 from ..result_batcher import ResultBatcher
 from ..tasks.cancellation import END, advance
@@ -28,16 +27,21 @@ _CallId = tuple[bytes, int]
 class _Stream:
     """One running generator and its position."""
 
-    __slots__ = ("backlog", "call", "index", "iterator", "running")
+    __slots__ = ("backlog", "call", "items", "iterator", "running")
 
     def __init__(
-        self, iterator: Iterator[Any], call: ActorCall, running: Execution, backlog: int
+        self,
+        iterator: Iterator[Any],
+        call: ActorCall,
+        running: Execution,
+        backlog: int,
+        items: ItemSender,
     ) -> None:
         self.call = call
         self.iterator = iterator
         self.running = running
         self.backlog = backlog
-        self.index = 0
+        self.items = items
 
 
 class NonBlockingGeneratorRunner(GeneratorRunner):
@@ -73,7 +77,9 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         running = Execution(client, number, caller.name, caller.info)
         running.method = call.method
         call_id = client, number
-        stream = _Stream(iterator_of(generator), call, running, method.backlog)
+        items = ItemSender(self, client, number, call, method)
+        running.origins = caller.origins
+        stream = _Stream(iterator_of(generator), call, running, method.backlog, items)
         self.outbound.begin_stream(client, number)
         self.outbound.on_consumed(client, number, lambda: self._on_consumed(call_id))
         self._open[call_id] = stream
@@ -103,7 +109,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         """Produce and send one item; return whether there is credit for the next."""
         outbound, running = self.outbound, stream.running
         client, number = call_id
-        if not outbound.has_credit(client, number, stream.index, stream.backlog):
+        if not outbound.has_credit(client, number, stream.items.count, stream.backlog):
             return False  # The consumer has not advanced far enough.
         token = current_task.local.set(running)
         try:
@@ -115,13 +121,11 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
                     _close_iterator(stream.iterator)
                     return False
                 if value is not END:
-                    item = return_number(number, stream.index + 1)
-                    result = self.values.make_outcome(value, client, item, stream.call.method)
-                    outbound.send_item(client, number, stream.index, result)
-                    stream.index += 1
-                    return outbound.has_credit(client, number, stream.index, stream.backlog)
+                    stream.items.send(value)
+                    return outbound.has_credit(client, number, stream.items.count, stream.backlog)
+                stream.items.end()
             self._close(call_id)
-            result = self.values.make_outcome(stream.index, client, number)
+            result = self.values.make_outcome(stream.items.count, client, number)
             outbound.reply(client, number, result, False)
         except BaseException as error:
             self._advancing.discard(call_id)

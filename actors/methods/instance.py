@@ -84,7 +84,7 @@ class Method:
 
     __slots__ = (
         *("asynchronous", "backlog", "function", "group", "label", "retries", "retry_types"),
-        *("batch_size", "batch_wait_s", "stall_timeout_s", "wire_name", "writable"),
+        *("batch_size", "batch_wait_s", "is_compared", "stall_timeout_s", "wire_name", "writable"),
     )
 
     def __init__(
@@ -112,6 +112,8 @@ class Method:
         """Whether array arguments are copied eagerly."""
         self.batch_size, self.batch_wait_s = 0, 0.0
         self.stall_timeout_s = STREAM_STALL_S
+        self.is_compared = False
+        """Whether its items carry checksums. A journaled actor compares its items itself."""
 
 
 class Instance:

@@ -20,6 +20,7 @@ from zray.session.routes import ActorRoute
 from .. import current_task
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
+from ..fingerprints import Fingerprints
 from ..generators import iterator_of
 from ..methods.instance import Instance
 from .attempts import (
@@ -33,10 +34,9 @@ from .attempts import (
     origin_of_call,
 )
 from .call_log import CallLog
-from .checksums import checksum_of_call, checksum_of_output
 from .idempotency_keys import STREAM, is_of_stream
+from .output_checksums import OutputChecksums
 from .output_commit import OutputCommit
-from .put_checksums import checksum_of_put
 
 NewCall = tuple[bytes, SentCall]
 
@@ -54,6 +54,8 @@ class AttemptLog:
         self._instance, self._log, self._output_commit = instance, log, output_commit
         self.tasks, self._process = context.runtime.session.tasks, context.runtime.session.process
         self.earlier = AttemptTable()
+        self._fingerprints = Fingerprints(context.runtime)
+        self._fingerprints.follow_journaled_calls()
         self.call = ActorCall(b"", 0, b"", 0, "", 0, b"")
         self.has_caller = True
         """False if the actor itself may run the call again, as it does for a key's timer."""
@@ -135,14 +137,15 @@ class AttemptLog:
         if is_own and number_of(route.actor) >= self.first_number:
             return position, None  # Each attempt creates such an actor, which has seen no other.
         target = route.identity + (key_of(method) or b"") + STREAM * is_of_stream(position)
-        if attempts.has_old_checksums(target):
-            checksum, puts = checksum_of_output(arguments), list[int | None]()
-        else:
-            checksum, puts = checksum_of_call(arguments, checksum_of_put)
-        call = SentCall(name_of(method), checksum, position, current_task.branch(), puts)
+        outputs = self._outputs()
+        (checksum, marks, kind), refs = outputs.of_call(arguments, target)
+        call = SentCall(name_of(method), checksum, position, current_task.branch(), marks, kind)
         placed, is_new = attempts.place_call(target, call)
         if not placed:
             self._refuse(attempts.difference())
+        if refs:
+            earlier = None if is_new else attempts.earlier_marks(target, placed)
+            self._refuse(outputs.on_passed(refs, earlier, self._after_read))
         self._placed = target, call, placed
         if placed != position:
             self._log.interactions.mark_unreplayable()  # A replay would count in its own order.
@@ -152,7 +155,31 @@ class AttemptLog:
     def on_submitted(self) -> None:
         if self._placed is not None:
             self.running.on_submitted(*self._placed)
+            target, _call, position = self._placed
+            self._outputs().on_submitted(target, position)
             self._placed = None
+
+    def _outputs(self) -> OutputChecksums:
+        attempts = self.running
+        if attempts.outputs is None:
+            attempts.outputs = OutputChecksums(self._fingerprints, attempts, self.first_number)
+        outputs: OutputChecksums = attempts.outputs
+        return outputs
+
+    def _after_read(self, difference: str) -> None:
+        """Journal the values of passed references, or refuse the call when it next acts."""
+        if difference:
+            self._note_refusal(difference)
+        else:
+            self.before_output()
+
+    def _check_item(self, index: int, value: Any) -> str:
+        outputs, earlier = self._outputs(), self.running.earlier_item(index)
+        item, refs = outputs.of_item(value)
+        difference = self.running.refusal or self.running.add_item(index, item)
+        if difference or not refs:
+            return difference
+        return outputs.on_passed(refs, earlier.marks if earlier else None, self._after_read)
 
     @calls_user_code
     def checked_items(self, generator: Any) -> Generator[Any]:
@@ -163,7 +190,7 @@ class AttemptLog:
             is_repeat, self.is_repeat = self.is_repeat, False  # The items are no results.
             try:
                 for index, item in enumerate(iterator):
-                    self._refuse(self.running.add_item(index, checksum_of_output(item)))
+                    self._refuse(self._check_item(index, item))
                     self.before_output()
                     if has_consumer:
                         try:
@@ -202,6 +229,7 @@ class AttemptLog:
 
     def must_undo(self) -> bool:
         """Return whether the attempt that has just ended differs, so that it must not commit."""
+        self.running.outputs = None
         if self.is_repeat and (difference := self.running.difference()):
             self._note_refusal(difference)
         return bool(self.running.refusal)

@@ -25,8 +25,10 @@ from zray.compat.legacy_calls import RETIRED_CALL
 from zray.journal.checkpoints import AttemptRecord
 from zray.protocol import knobs
 from zray.protocol.method_names import idempotency_bytes_of
+from zray.protocol.specs import OLD_CHECKSUMS
 
 from ..actor_call import ActorCall
+from ..fingerprints import Mark
 from .idempotency_keys import origin_of
 
 POISON_CRASHES = 3
@@ -69,9 +71,18 @@ class SentCall(NamedTuple):
     """The position in its idempotency key."""
     branch: int = 0
     """The asyncio task that has made it. It tells apart the calls that look the same."""
-    puts: Sequence[int | None] = ()
-    """The checksum of the value of each reference in its arguments. It is None, which matches any
-    other, unless the attempt's own process has stored the value."""
+    marks: Sequence[Mark] = ()
+    """Those of the references in its arguments. Only two checksums can contradict each other."""
+    kind: int = OLD_CHECKSUMS
+    """The kind of its checksums. An entry of release 0.4 lacks this field."""
+
+
+class SentItem(NamedTuple):
+    """An entry in the sequence of items. That of release 0.4 is only the checksum."""
+
+    checksum: int
+    marks: Sequence[Mark] = ()
+    kind: int = OLD_CHECKSUMS
 
 
 def call_id_of(call: ActorCall) -> int:
@@ -87,8 +98,19 @@ def origin_of_call(call: ActorCall) -> bytes:
     return call.client if idempotency_key is None else origin_of(idempotency_key.parent)
 
 
-def _are_alike(first: Sequence[int | None], second: Sequence[int | None]) -> bool:
-    return all(a == b or None in (a, b) for a, b in zip(first, second, strict=False))
+def _are_alike(first: Sequence[Mark], second: Sequence[Mark]) -> bool:
+    origins = ([each if type(each) is int else None for each in marks] for marks in (first, second))
+    return all(a == b or None in (a, b) for a, b in zip(*origins, strict=False))
+
+
+def _names_of(call: SentCall) -> list[tuple[Any, ...]]:
+    """Return the names under which a repeat finds a call, the most specific one first."""
+    names = [(call.method, call.checksum, call.branch), (call.method, call.checksum)]
+    return [*((*name, (*call.marks,)) for name in names if call.marks), *names]
+
+
+def _item_of(entry: Any) -> SentItem:
+    return SentItem(entry) if type(entry) is int else SentItem(*entry)
 
 
 class _EarlierCalls:
@@ -98,26 +120,25 @@ class _EarlierCalls:
         self.missing: dict[int, str] = {}
         """The method of each call that the running attempt has not repeated, by position."""
         self._positions = defaultdict[tuple[Any, ...], deque[int]](deque)
-        """By method and checksum, and by those and the branch."""
-        self._puts: dict[int, Sequence[int | None]] = {}
+        """By each of _names_of()."""
+        self.marks: dict[int, Sequence[Mark]] = {}
         for index, (method, checksum, *stored) in enumerate(entries):
-            position, branch, puts = stored or (~index, 0, ())  # Release 0.3 only kept the order.
-            self._puts[position] = puts
-            self._positions[method, checksum].append(position)
-            self._positions[method, checksum, branch].append(position)
-            self.missing[position] = method
+            call = SentCall(method, checksum, *stored or [~index])  # Release 0.3 kept the order.
+            for name in _names_of(call):
+                self._positions[name].append(call.position)
+            self.missing[call.position], self.marks[call.position] = method, call.marks
         self.is_of_old_release = any(each < 0 for each in self.missing)
         self._used, self._count = {*self.missing}, 0
         self._spare: list[int] = []
         """The unused positions that repeated calls have left."""
 
     def _find(self, call: SentCall) -> int | None:
-        for name in ((call.method, call.checksum, call.branch), (call.method, call.checksum)):
+        for name in _names_of(call):
             positions = self._positions.get(name)
             while positions and positions[0] not in self.missing:
                 positions.popleft()
             for each in positions or ():
-                if each in self.missing and _are_alike(self._puts[each], call.puts):
+                if each in self.missing and _are_alike(self.marks[each], call.marks):
                     return None if 0 > each != ~self._count else each
         return None
 
@@ -148,13 +169,15 @@ class Attempts:
 
     __slots__ = (
         *("_difference", "_earlier", "_offsets", "_positions", "_sequences", "call_id", "crashes"),
-        *("failures", "origin", "unlogged", "written_at"),
+        *("failures", "origin", "outputs", "unlogged", "written_at"),
     )
 
     def __init__(self, call_id: int) -> None:
         self.call_id, self.written_at = call_id, 0.0
         self.origin = b""
         """origin_of_call(), if it is known."""
+        self.outputs: Any = None
+        """The OutputChecksums of the running attempt."""
         self.crashes = self.failures = 0
         """The number of attempts that ended with their worker, and with a listed exception."""
         self.unlogged: list[tuple[str | bytes, Any]] = []
@@ -170,6 +193,7 @@ class Attempts:
     def begin_repeat(self) -> None:
         """Start an attempt that must repeat the outputs of the earlier ones."""
         self._positions, self._difference, self._offsets = {}, "", {}
+        self.outputs = None
         self._earlier = {name: _EarlierCalls(calls) for name, calls in self._calls().items()}
 
     def _calls(self) -> dict[bytes, list[Any]]:
@@ -257,6 +281,18 @@ class Attempts:
         self._difference = self._difference or f"called {call.method} {how}"
         return 0, True
 
+    def kind_of_checksums(self) -> int | None:
+        """Return the kind that the recorded outputs have, which all further ones must have too."""
+        for name, entries in self._sequences.items():
+            if type(name) is bytes and entries:
+                if name == _ITEMS:
+                    return _item_of(entries[0]).kind
+                return SentCall(*entries[0]).kind if len(entries[0]) > 2 else OLD_CHECKSUMS
+        return None
+
+    def earlier_marks(self, target: bytes, position: int) -> Sequence[Mark]:
+        return self._earlier[target].marks.get(position, ())
+
     def has_old_checksums(self, target: bytes) -> bool:
         """Return whether release 0.3 has recorded the calls to an actor."""
         return target in self._earlier and self._earlier[target].is_of_old_release
@@ -276,16 +312,29 @@ class Attempts:
 
     def add_call(self, target: bytes, call: SentCall) -> None:
         """Record a new call, which is about to leave."""
-        self._add(target, call)
+        self._add(target, call[:-1] if call.kind == OLD_CHECKSUMS else call)
 
     def _add(self, name: str | bytes, entry: Any) -> None:
         self._sequences.setdefault(name, []).append(entry)
         self.unlogged.append((name, entry))
 
-    def add_item(self, index: int, checksum: int) -> str:
+    def add_value(self, name: str, entry: Any) -> None:
+        """Record an entry that last_of() returns to later attempts."""
+        self._add(name, entry)
+
+    def last_of(self, name: str) -> Any:
+        return next(reversed(self._sequences.get(name, ())), None)
+
+    def earlier_item(self, index: int) -> SentItem | None:
+        items = self._sequences.get(_ITEMS, ())
+        return _item_of(items[index]) if index < len(items) else None
+
+    def add_item(self, index: int, item: SentItem) -> str:
         """Return how a generator's item differs from that of an earlier attempt, or ""."""
         self._positions[_ITEMS] = index
-        is_same = self.read(_ITEMS, lambda: checksum) == checksum
+        entry = item.checksum if item.kind == OLD_CHECKSUMS else item
+        first = _item_of(self.read(_ITEMS, lambda: entry))
+        is_same = first.checksum == item.checksum and _are_alike(first.marks, item.marks)
         return "" if is_same else f"yielded another value as item {index}"
 
     def difference(self) -> str:

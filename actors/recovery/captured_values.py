@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from types import CodeType, FunctionType
 from typing import Any
 
-from .checksums import checksum_of_output
+from zray.compat.legacy_outputs import checksum_of_output
 
 _WRAPPED = ("__wrapped__", "__func__", "fget")
 

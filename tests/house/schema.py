@@ -56,7 +56,9 @@ ACTORS = (
     *("util.multiprocessing:_PoolWorker", "util.collective.rendezvous:_Rendezvous"),
 )
 """zray's own actors run the release of their node, and their callers may have another."""
-EXCUSED: dict[str, str] = {}
+EXCUSED: dict[str, str] = {
+    "TaskSpec": "`any_attempt` is now `comparison`, which is still a bool under version 5",
+}
 """The reason for each entry that differs from the previous version in a harmless way, such as a
 renamed field, or a message that only the version before that one has sent."""
 

@@ -40,8 +40,8 @@ VERSIONS = (
     Fault(
         "attempts: a checksum covers the ids in a pickle",
         "actors/fingerprints.py",
-        "elif type(value) not in blob.PLAIN:",
-        "elif False:",
+        "if type(value) not in blob.PLAIN:",
+        "if False:",
         _LOST + "without_an_alarm",
     ),
     Fault(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.actor.special_methods import SHADOWED, with_special_methods
 from zray.client import global_state
+from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
 from zray.client.method_signature import ANY, check_arguments, positional_range
 from zray.client.name_lookup import find_actor
@@ -144,6 +145,8 @@ class ActorMethod(CalledWithOptions):
                 )
                 if runtime.hooks.worker is not None:
                     runtime.hooks.worker.on_submitted(number)
+                    if runtime.hooks.on_work is not None:
+                        runtime.hooks.on_work(number, self, args, kwargs)
                 if returns == 1:
                     return ObjectRef(runtime, number)
                 return refs_of(runtime, number, returns)
@@ -238,6 +241,8 @@ class ActorMethod(CalledWithOptions):
         number = self._call(*call, self._retries, self._ref, self._deadline())
         if number and self._runtime.hooks.worker is not None:
             self._runtime.hooks.worker.on_submitted(number)
+            if self._runtime.hooks.on_work is not None:
+                self._runtime.hooks.on_work(number, self, args, kwargs)
         return number
 
     def _submit_deferred(self, encoded: object) -> Any:
@@ -291,6 +296,13 @@ class ActorMethod(CalledWithOptions):
             overrides["retry"] = packed_retry_types(parsed.retry_exceptions or ())
         if parsed.max_task_retries is not None:
             overrides["retries"] = retries
+        if parsed.any_attempt is not None:
+            overrides["any attempt"] = parsed.any_attempt
+        if returns == STREAMING:  # These decide whether the actor sends checksums.
+            earlier = method_names.target_of(self._call_name).options
+            overrides = {
+                x: earlier[x] for x in ("retries", "any attempt") if x in earlier
+            } | overrides
         return ActorMethod(
             self._runtime,
             self._ref,

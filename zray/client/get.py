@@ -104,6 +104,9 @@ class Getter:
         except BaseException:
             self.after_interrupt()
             raise
+        finally:
+            if self._hooks.on_read is not None:
+                self._hooks.on_read((ref,))
 
     def _get_as_list(self, ref: _Ref, timeout_s: float | None, *, writable: bool) -> list[Any]:
         return [self.get_one(ref, timeout_s, writable=writable)]
@@ -135,11 +138,18 @@ class Getter:
         self, refs: Sequence[_Ref], timeout_s: float | None, *, writable: bool = False
     ) -> list[Any]:
         """Wait for all refs and return their values in order, or raise the first error at once."""
-        results, recorder = self._results, self._hooks.recorder
+        recorder = self._hooks.recorder
         if recorder is not None and recorder.is_recording():
             read = partial(self.get_many, refs, timeout_s, writable=writable)
             return list(recorder.get(refs, read, writable=writable))
-        keys = [ref.key for ref in refs]
+        try:
+            return self._get_all([ref.key for ref in refs], timeout_s, writable=writable)
+        finally:
+            if self._hooks.on_read is not None:
+                self._hooks.on_read(refs)
+
+    def _get_all(self, keys: list[RefKey], timeout_s: float | None, *, writable: bool) -> list[Any]:
+        results = self._results
         for key in keys:
             result = results.get(key)
             if result is None or result[0] == _REMOTE:

@@ -113,9 +113,6 @@ class Recorder(Protocol):
     def track(self, ref: Any) -> None:
         """Take note of a reference that has been unpickled."""
 
-    def on_put(self, ref: Any, /) -> None:
-        """Take note of a reference that put() has returned (any thread)."""
-
     def put(self, site: str, store: Callable[[], Any]) -> Any:
         """Store a value for the function that is named `site`."""
         ...
@@ -274,8 +271,11 @@ class Hooks(Struct):
     """Syncs the journals of durable actors before any message leaves."""
     before_rpcs: Callable[[], None] | None = None
     """Waits for a backup's cut before RPCs leave, because they may publish a large result."""
-    on_task: Callable[[int, Any], None] | None = None
-    """Takes the number of each submitted task, and its function and arguments."""
+    on_work: Callable[[int, Any, Any, Any], None] | None = None
+    """Takes the number, the function or method, and the arguments of each task and actor call."""
+    on_put: Callable[[int], None] | None = None
+    on_read: Callable[[Sequence[Any]], None] | None = None
+    """Follows each wait for objects, and takes the references whose values were asked for."""
     before_wait: Callable[[], None] | None = None
     check_interrupt: Callable[[], None] | None = None
     """Raises in the thread of a task that has been cancelled."""

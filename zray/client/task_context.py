@@ -106,6 +106,7 @@ class Execution:
     """One execution of user code. A range of tasks or a sync actor reuses it for each run."""
 
     __slots__ = (
+        "origins",
         *("cancelled", "children", "submitter", "exit_request", "name", "number", "info"),
         *("children_to_cancel", "deadline", "started_at", "task", "thread", "values", "method"),
         "__weakref__",
@@ -119,6 +120,8 @@ class Execution:
         self.name = name
         self.info = info
         self.method: MethodFields = ""
+        self.origins: Any = None
+        """The Origins (actors/origins.py) of the latest run that has needed them."""
         self.cancelled = -1
         """The number of the cancelled task. Comparing it is cheaper than resetting a flag."""
         self.exit_request: SystemExit | None = None

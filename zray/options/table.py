@@ -231,10 +231,11 @@ _ROWS = (
         " functions without side effects.",
     ),
     Option(
-        "any_attempt", "bool", {"task": False}, validators.boolean,
+        "any_attempt", "bool", {"task": False, "method": None}, validators.boolean,
         "Whether the results of differing attempts may be mixed, because each return value or item"
         " stands on its own. A lost result is then replaced without a comparison, and a retried"
-        " generator continues its stream with whatever it yields.",
+        " generator continues its stream with whatever it yields. A journaled actor always compares"
+        " its items.",
     ),
     Option(
         "max_calls", "integer >= 0", {"task": None}, validators.integer_from(0),
@@ -776,6 +777,7 @@ class MethodOptions(_Options):
     batch_size: int | None
     batch_wait: float | None
     stall_timeout: float | None
+    any_attempt: bool | None
 
     def _check_consistency(self) -> None:
         if self.batch_wait is not None and self.batch_size is None:

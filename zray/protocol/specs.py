@@ -24,6 +24,7 @@ from .ids import PROCESS_ID_BYTES
 from .labels import parse_selector
 from .limits import BUNDLES_MAX, UPGRADE_DRAIN_S
 from .runtime_env import ScriptModules
+from .version import in_use
 
 BRIDGES_NAMESPACE = "zray-bridges"
 """The namespace of the served objects that subscribe to topics for a gateway."""
@@ -34,6 +35,14 @@ GROUP_CLASS_PREFIX = "ActorGroup["
 _ESCAPED = "hex:"
 JOURNALED = ("replay", "state")
 """The values of `recovery` with which an actor keeps a journal."""
+OLD_CHECKSUMS, ANY_ATTEMPT, FINGERPRINTS = False, True, 2
+"""The values of TaskSpec.comparison. Release 0.4 reads that field as the flag `any_attempt`."""
+_FINGERPRINTS_VERSION = 6
+
+
+def checksums_in_use() -> int:
+    """Return the kind of checksum that all nodes of the cluster can compute."""
+    return FINGERPRINTS if in_use() >= _FINGERPRINTS_VERSION else OLD_CHECKSUMS
 
 
 class TaskSpec(NamedTuple):
@@ -58,7 +67,8 @@ class TaskSpec(NamedTuple):
     """The resources whose amounts the node estimates from earlier runs."""
     has_task_names: bool = False
     """Whether the argument record of each task carries a name that replaces ``name``."""
-    any_attempt: bool = False
+    comparison: bool | int = OLD_CHECKSUMS
+    """How its attempts are compared. The submitter decides, so that all of them do it alike."""
 
 
 class MethodSpec(NamedTuple):

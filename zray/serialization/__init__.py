@@ -12,6 +12,8 @@ Values:
     safe_codec.py         a codec without pickle, for clients that may not send code
     plain_values.py       results for a gateway, without the application's classes
     content_hash.py       hashes a value's content, alike in every process
+    contents.py           reduces an object to the content that is hashed
+    lenient_checksum.py   the checksum of a replayed result, which skips the objects of libraries
     routing_keys.py       the keys of KeyedActors and groups, as the same bytes in every process
 
 Code that is pickled by value:

@@ -1,285 +1,386 @@
 """Hashes the content of a value, alike in every process.
 
 A pickle does not serve for that. It records which equal parts are one object, it has the order of
-sets, and it has the ids of by-value code and of torch's storages. The hash therefore walks the
-value itself, with the reducers that pickle would use. The walk is breadth-first and takes all
-members of one type at a time, so that the loops over a long list of records run in C.
+sets, and it has the ids of by-value code. The hash therefore walks the value itself, and
+contents.py reduces its objects to containers and atoms.
 
-actors/recovery/checksums.py serves journals instead. Its format is stored, and it skips the objects
-of libraries, such as a DataFrame, which must count here.
+A small value is walked recursively. A larger one is walked breadth-first, with all members of one
+type at a time, so that the loops run in C. Both walks unfold the value into a tree. If that tree is
+infinite or far larger than the value, the walk starts again with back references, as pickle has
+them. Only then does the hash depend on which parts are shared.
+
+Journals store these hashes, so the constants here are part of their format.
 """
 
 from __future__ import annotations
 
 import marshal
-import pickle
-import sys
-from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from enum import Enum
-from itertools import chain, compress, repeat
-from operator import attrgetter, is_, methodcaller
-from types import CellType, CodeType, FunctionType
+from functools import partial
+from itertools import chain, compress, count, repeat
+from operator import eq, getitem, is_, itemgetter
 from typing import Any
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
+from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol import knobs
 
-from . import arrays, reducers
-from .snapshots import is_by_reference
+from .contents import ATOMS, Form, form_of, pickled_content
+from .reducers import reducers_of_refs
 
-_GROWTH_MAX = knobs.tunes(4)
-"""A value that unfolds to this many times the size of its pickle has a cycle or many shared parts.
-Its hash then visits each object once, and so depends on which parts are shared."""
-_DEPTH_MAX = knobs.tunes(100)
+_GROWTH_MAX = knobs.tunes(32)
+"""A value that unfolds to this many times its members is hashed with back references."""
+_DEPTH_MAX = knobs.tunes(200)
 """The same holds for a value that is nested more deeply."""
-_NUMBERS = frozenset((int, float, complex, bool, type(None)))
-_TEXTS = frozenset((str, bytes, bytearray))
-_ATOMS = _NUMBERS | _TEXTS
-_FEW, _FLAT_DEPTH = 8, 2
-_SHORT_TEXT = 1024
-_DENSE = frozenset("?bhilqnpBHILQNPefdFDSU")
-"""The codes of the dtypes that export a buffer, and have no padding."""
-_flatten = chain.from_iterable
-_reduce = methodcaller("__reduce_ex__", 5)
-_layout_of = attrgetter("dtype.num", "shape")
+_ENDLESS_DEPTH = 100_000
+_SMALL, _FEW, _LONG_COLUMN, _LONG_TEXT, _SLACK = 128, 16, 256, 1024, 1 << 16
+_LONG_SET = 4096
+_SORT_DEPTHS = (2, 4, 8, 32)
+_CONTAINERS = frozenset((list, tuple, dict))
+_SETS = frozenset((set, frozenset))
+_BUILTINS = ATOMS | _CONTAINERS | _SETS
+_STR, _INT = {str}, {int}
+_MARSHAL = 2
+"""This version of marshal has no back references, and it sorts sets."""
+_dumps, _digest, _flatten = marshal.dumps, xxh3_64_intdigest, chain.from_iterable
+_are_atoms = ATOMS.issuperset
 
-OfHandle = Callable[[Any], Any]
-"""Returns the value that stands for an ObjectRef, or for the handle or a method of an actor."""
+
+class Hole:
+    """A part that the hash leaves out, because the caller compares it separately."""
+
+    def __init__(self, value: Any, rank: int) -> None:
+        self.value, self.rank = value, rank
+        """The rank orders the holes of a set."""
+        self.is_in_set = False
 
 
 class _UnfoldsError(Exception):
-    """The value is much larger as a tree than as a graph."""
+    """The tree of the value is too large for this walk."""
 
 
-def content_hash(
-    value: Any, of_handle: OfHandle, inband_bytes: int, nbytes: int, opaque: Collection[int] = ()
-) -> int:
-    """Return a hash of 64 bits. Raises what the value's reducers raise.
+def hash_of_atoms(value: Any) -> int | None:
+    """Return the hash of an atom or of a short tuple of atoms, or None for any other value."""
+    kind = type(value)
+    if kind is tuple:
+        is_flat = len(value) <= _FEW and _are_atoms(map(type, value))
+        return _digest(_dumps(value, _MARSHAL)) if is_flat else None
+    if kind is bytes:
+        return _digest(value, 1)
+    return _digest(_dumps(value, _MARSHAL)) if kind in ATOMS else None
+
+
+class ContentHasher:
+    """Hashes one value. A part that cannot be pickled counts by its class.
 
     Args:
-        inband_bytes: the size of the value's pickle, or an estimate.
-        nbytes: the same with its buffers.
+        of_handle: returns what stands for an ObjectRef, or for the handle or a method of an actor.
+        opaque: the id() of each object that counts only by its class. Atoms always count.
+        is_strict: the order of dicts and of an array's memory counts, which saves sorting and
+            copying. So do by-value code, and the fields that == ignores.
     """
-    if (flat := _flat(value, _FLAT_DEPTH)) is not None:
-        return xxh3_64_intdigest(_dumps(flat))
-    slack = 1 << 14
-    tree = _Walk(of_handle, _GROWTH_MAX * inband_bytes + slack, _GROWTH_MAX * nbytes + 64 * slack)
-    graph = _GraphWalk(of_handle, sys.maxsize, sys.maxsize)
-    tree.opaque = graph.opaque = opaque
-    with suppress(_UnfoldsError, RecursionError):
-        return tree.hash(value)
-    return graph.hash(value)
+
+    def __init__(
+        self, of_handle: Form, opaque: Collection[int] = (), *, is_strict: bool = False
+    ) -> None:
+        self._of_handle, self.opaque, self.is_strict = of_handle, opaque, is_strict
+        self.holes: list[Hole] = []
+        """The holes that of_handle() has returned, in the same order for equal values."""
+        self._contents: dict[int, Any] = {}
+        self._reduced: list[Any] = []
+        """Keeps the ids in `_contents` in use."""
+        self._sort_keys: dict[tuple[int, int], int] = {}
+        self._members_left = _SMALL
+
+    def hash(self, value: Any) -> int:
+        """Return a hash of 64 bits."""
+        try:
+            return _digest(_dumps(self._unfold(value), _MARSHAL))
+        except _UnfoldsError:
+            pass
+        with suppress(_UnfoldsError):
+            return _TreeWalk(self).hash(value)
+        with suppress(_UnfoldsError):  # The compiler decides which constants are shared.
+            return _GraphWalk(self, unfolded=(tuple, frozenset)).hash(value)
+        return _GraphWalk(self).hash(value)
+
+    def _unfold(self, value: Any) -> Any:
+        """Return a small value as plain data."""
+        kind = type(value)
+        if kind in ATOMS:
+            return value
+        if self.opaque and id(value) in self.opaque:
+            return {kind.__name__: None}
+        self._members_left -= len(value) if kind in _CONTAINERS else 1
+        if self._members_left < 0:
+            raise _UnfoldsError
+        if kind is dict:
+            keys = [*value] if self.is_strict else self.sorted(value)
+            value = [*keys, *map(value.__getitem__, keys)]
+        elif kind is Hole:
+            self.holes.append(value)
+            return None
+        elif kind not in _CONTAINERS:
+            return {kind.__name__: self._unfold(self.content(value))}
+        if not _are_atoms(map(type, value)):
+            value = [each if type(each) in ATOMS else self._unfold(each) for each in value]
+        return kind.__name__, value
+
+    # -- Objects ---------------------------------------------------------------------------------
+
+    def _form_of(self, kind: type) -> Form:
+        if kind in _SETS:
+            return self._of_set
+        return self._of_handle if kind in reducers_of_refs else form_of(kind, self.is_strict)
+
+    def content(self, value: Any) -> Any:
+        """Reduce an object once, so that each walk finds the same parts in it."""
+        if (address := id(value)) not in self._contents:
+            self._reduced.append(value)
+            form = self._form_of(type(value))
+            is_own = form is self._of_handle or type(value) in _SETS
+            self._contents[address] = form(value) if is_own else _try_forms(value, form)
+        return self._contents[address]
+
+    def contents(self, kind: type, group: list[Any]) -> list[Any]:
+        form = self._form_of(kind)
+        return [*map(form if form in (vars, str) else self.content, group)]
+
+    # -- Canonical order -------------------------------------------------------------------------
+
+    def _of_set(self, members: Collection[Any]) -> Any:
+        """Return a multiset hash of plain members, and any others in their canonical order."""
+        kinds = {*map(type, members)}
+        if kinds == _INT:
+            return _of_integers(members)
+        try:
+            if kinds == _STR:
+                return sum(map(_digest, map(str.encode, members), repeat(1)))
+            return sum(map(_digest, map(_dumps, members, repeat(_MARSHAL))))
+        except ValueError:
+            return self.sorted(members)
+
+    def sorted(self, members: Collection[Any]) -> list[Any]:
+        """Order a set or the keys of a dict. Iterative deepening tells similar objects apart."""
+        kinds = {*map(type, members)}
+        if kinds in (_STR, _INT) or len(members) < 2:
+            return sorted(members)
+        keys: list[Any] = []
+        if kinds <= _BUILTINS:
+            with suppress(ValueError):
+                keys = [*map(_dumps, members, repeat(_MARSHAL))]
+        elif len(kinds) == 1 and not self.opaque:
+            keys = self._keys_of_records(kinds.pop(), [*members])
+        for depth in () if keys else _SORT_DEPTHS:
+            keys = [*map(self._sort_key, members, repeat(depth))]
+            if len({*keys}) == len(keys):
+                break
+        return [*map(itemgetter(1), sorted(zip(keys, members, strict=True), key=itemgetter(0)))]
+
+    def _keys_of_records(self, kind: type, members: list[Any]) -> list[bytes]:
+        """Return the sort keys of objects whose contents are flat, or else none."""
+        contents = parts = self.contents(kind, members)
+        if (kinds := {*map(type, contents)}) == {dict}:
+            parts = [*_flatten(map(dict.values, contents))]
+            contents = [*map(sorted, map(dict.items, contents))]
+        elif kinds == {tuple}:
+            parts = [*_flatten(contents)]
+        return [*map(_dumps, contents, repeat(_MARSHAL))] if _are_atoms(map(type, parts)) else []
+
+    def _sort_key(self, value: Any, depth: int) -> int:
+        """Return the Merkle hash of a value's first levels."""
+        kind = type(value)
+        if kind in ATOMS:
+            return _digest(_dumps(value, _MARSHAL))
+        if kind is Hole:
+            value.is_in_set = True
+            return int(value.rank)
+        if not depth or id(value) in self.opaque:
+            return 0
+        if (key := self._sort_keys.get((id(value), depth))) is None:
+            of_part, below = self._sort_key, repeat(depth - 1)
+            parts: Any
+            if kind is dict:
+                parts = sorted(
+                    zip(
+                        map(of_part, value, below), map(of_part, value.values(), below), strict=True
+                    )
+                )
+            elif kind in _BUILTINS:
+                parts = (sorted if kind in _SETS else list)(map(of_part, value, below))
+            else:
+                parts = of_part(self.content(value), depth - 1)
+            key = _digest(_dumps((kind.__name__, parts), _MARSHAL))
+            self._sort_keys[id(value), depth] = key
+        return key
 
 
-def _dumps(value: Any) -> bytes:
-    return marshal.dumps(value, 2)  # This version has no back references, and it sorts sets.
+def _of_integers(members: Collection[int]) -> int:
+    if len(members) > _LONG_SET:
+        import numpy as np
+
+        with suppress(OverflowError):
+            return _digest(np.sort(np.fromiter(members, "<i8", len(members))).data)
+    return _digest(_dumps(sorted(members), _MARSHAL))
 
 
-def _flat(value: Any, depth: int) -> Any:
-    """Return plain data for a few atoms and arrays, or None for any other value.
-
-    This fast path makes a stream of small records a third faster. Equal values take the same path.
-    """
-    kind = type(value)
-    if kind is arrays.array_type:
-        is_dense = value.dtype.char in _DENSE and value.flags.c_contiguous
-        return (
-            ("array", value.dtype.num, value.shape, xxh3_64_intdigest(value)) if is_dense else None
-        )
-    if not (kind is tuple or kind is dict or kind is list) or len(value) > _FEW or not depth:
-        return None
-    parts = [kind.__name__, *value, *(value.values() if kind is dict else ())]
-    for at, part in enumerate(parts):
-        if type(part) not in _ATOMS:
-            parts[at] = _flat(part, depth - 1)
-            if parts[at] is None:
-                return None
-    return parts
+def _try_forms(value: Any, form: Form) -> Any:
+    for each in (form, pickled_content):
+        try:
+            return each(value)
+        except MemoryError:
+            raise
+        except Exception:
+            if succeeds_on_retry(partial(each, value)):
+                raise  # An asynchronous exception, such as the program's own timeout.
+    return None
 
 
 class _Walk:
-    """Visits a shared part once for each of its uses."""
+    """A breadth-first walk. A *group* is a list of objects of one type, and a *column* any list."""
 
-    opaque: Collection[int] = ()
-
-    def __init__(self, of_handle: OfHandle, members_max: int, bytes_max: int) -> None:
-        self._of_handle, self._members_left, self._bytes_left = of_handle, members_max, bytes_max
+    def __init__(self, hasher: ContentHasher) -> None:
+        self._hasher, self._hashed, self._depth = hasher, xxh3_64(), 0
+        self._holes: list[Hole] = []
+        self._next_level: dict[Any, list[Any]] = {}
+        self._unfolded_ids: set[int] = set()
+        self._budget = _SLACK
 
     def hash(self, value: Any) -> int:
-        hashed, queue = xxh3_64(), deque([([value], 0)])
-        while queue:
-            members, depth = queue.popleft()
-            if self.opaque:
-                members = [
-                    type(each).__name__ if id(each) in self.opaque else each for each in members
-                ]
-            distinct = dict.fromkeys(map(type, self._entering(members, depth)))
-            if _ATOMS.issuperset(distinct) and (len(members) <= _FEW or {*distinct} <= _NUMBERS):
-                hashed.update(_dumps(members))
-                continue
-            groups = [members]
-            if len(distinct) > 1:
-                kinds = [*map(type, members)]
-                hashed.update(_dumps(_positions(kinds, distinct)))
-                groups = [[*compress(members, map(is_, kinds, repeat(each)))] for each in distinct]
-            for kind, group in zip(distinct, groups, strict=True):
-                hashed.update(kind.__name__.encode())
-                if kind is list or kind is tuple or kind is dict:
-                    columns = self._add_containers(group, hashed.update)
-                else:
-                    columns = [[*self._add(kind, group, hashed.update)]]
-                queue.extend((each, depth + 1) for each in columns if each)
-        return hashed.intdigest()
+        self._add_column([value])
+        while self._next_level:
+            level, self._next_level = self._next_level, {}
+            self._depth += 1
+            if self._depth > _ENDLESS_DEPTH:
+                raise RecursionError("the reducers of a value create new objects without end")
+            for group in level.values():
+                kind = type(group[0])
+                if kind in _CONTAINERS and not any(group):
+                    self._add(())
+                elif entered := self._enter(kind, group):
+                    for column in self._columns_of(kind, entered):
+                        self._add_column(column)
+        self._hasher.holes = self._holes
+        return self._hashed.intdigest()
 
-    def _entering(self, level: list[Any], depth: int, /) -> list[Any]:
-        if depth > _DEPTH_MAX:
+    def _enter(self, kind: type, group: list[Any]) -> list[Any]:
+        """Return the objects whose members the walk must visit."""
+        known = len(self._unfolded_ids)
+        self._unfolded_ids.update(map(id, group))
+        members = sum(map(len, group)) if kind in _CONTAINERS else len(group)
+        new_members = members * (len(self._unfolded_ids) - known) // len(group)
+        self._budget += _GROWTH_MAX * new_members - members
+        if self._budget < 0:
             raise _UnfoldsError
-        return level
+        return group
 
-    def _spend(self, members: int = 0, nbytes: int = 0) -> None:
-        self._members_left -= members
-        self._bytes_left -= nbytes
-        if self._members_left < 0 or self._bytes_left < 0:
-            raise _UnfoldsError
+    def _add(self, data: Any) -> None:
+        self._hashed.update(_dumps(data, _MARSHAL))
 
-    def _add_containers(self, group: list[Any], add: Callable[[Any], None]) -> list[list[Any]]:
-        """Hash the lengths of containers of one type, and return their members in columns."""
+    def _add_column(self, column: list[Any]) -> None:
+        """Hash the atoms of a column, and queue its other members for the next level."""
+        distinct, opaque = {*map(type, column)}, self._hasher.opaque
+        if distinct <= ATOMS:
+            is_text = distinct in (_STR, {bytes})
+            if is_text and len(column[0]) > _LONG_TEXT:  # Marshal would copy each repetition.
+                column = [*map({x: (hash_of_atoms(x),) for x in {*column}}.__getitem__, column)]
+            self._add(column)
+            return
+        if opaque:
+            column = [
+                type(x).__name__ if id(x) in opaque and type(x) not in ATOMS else x for x in column
+            ]
+        groups = [column]
+        if len(distinct) > 1 or opaque:
+            kinds = [*map(type, column)]
+            numbers = dict(zip(dict.fromkeys(kinds), count()))
+            groups = [[*compress(column, map(is_, kinds, repeat(each)))] for each in numbers]
+            if len(groups) > 1:
+                self._add([*map(numbers.__getitem__, kinds)])
+        for group in groups:
+            kind = type(group[0])
+            self._add(kind.__name__)
+            if kind in ATOMS:
+                self._add_column(group)
+            else:  # Short groups are merged, or a binary tree would have one for each node.
+                name = kind if len(group) < _LONG_COLUMN else len(self._next_level)
+                self._next_level.setdefault(name, []).extend(group)
+
+    def _columns_of(self, kind: type, group: list[Any]) -> Iterable[list[Any]]:
+        """Return the members of a group. Each field of records probably has one type."""
+        if kind is Hole:
+            self._holes += group
+            return ()
+        if kind not in _CONTAINERS:
+            return [self._hasher.contents(kind, group)]
         lengths = [*map(len, group)]
-        self._spend(sum(lengths))
-        add(_dumps(lengths))
-        columns = [[*_flatten(group)]]
-        if type(group[0]) is dict:
-            columns.append([*_flatten(map(dict.values, group))])
         width = lengths[0]
-        if 1 < width < len(group) and lengths.count(width) == len(group):
-            # They are records, and each field probably has one type.
-            return [each[at::width] for each in columns for at in range(width)]
-        return columns
+        are_records = width < len(group) == lengths.count(width)
+        self._add(width if are_records else lengths)
+        if kind is dict:
+            return self._columns_of_dicts(group, lengths, are_records=are_records)
+        members = [*_flatten(group)]
+        return [members[at::width] for at in range(width)] if are_records else [members]
 
-    def _add(self, kind: Any, group: list[Any], add: Callable[[Any], None]) -> Iterable[Any]:
-        """Hash other objects of one type without their members, and return those members."""
-        if kind in _NUMBERS or kind in _TEXTS:
-            self._spend(nbytes=sum(map(len, group)) if kind in _TEXTS else 0)
-            add(_dumps(group))
-            return ()
-        if kind is arrays.array_type:
-            return self._add_arrays(group, add)
-        if kind is pickle.PickleBuffer:
-            for buffer in map(pickle.PickleBuffer.raw, group):
-                self._spend(nbytes=len(buffer))
-                add(buffer)
-            return ()
-        if kind is set or kind is frozenset:
-            self._spend(sum(map(len, group)))
-            return map(self._of_set, group)
-        if kind is FunctionType or issubclass(kind, type):
-            distinct = dict.fromkeys(group)
-            add(_dumps(_positions(group, distinct)))
-            return map(_of_definition, distinct)
-        return self._of_objects(kind, group)
+    def _columns_of_dicts(
+        self, group: list[Any], lengths: list[int], *, are_records: bool
+    ) -> list[list[Any]]:
+        is_strict = self._hasher.is_strict
+        if are_records and _STR.issuperset(map(type, group[0])):
+            names = [*group[0]] if is_strict else sorted(group[0])
+            if not is_strict or [*_flatten(group)] == names * len(group):
+                with suppress(KeyError):
+                    return [names, *([*map(itemgetter(each), group)] for each in names)]
+        if is_strict:
+            return [[*_flatten(group)], [*_flatten(map(dict.values, group))]]
+        is_sortable = {*map(type, _flatten(group))} in (_STR, _INT)
+        order: Callable[[Any], list[Any]] = sorted if is_sortable else self._hasher.sorted
+        keys = [*_flatten(map(order, group))]
+        return [keys, [*map(getitem, _flatten(map(repeat, group, lengths)), keys)]]
 
-    def _add_arrays(self, group: list[Any], add: Callable[[Any], None]) -> list[Any]:
-        self._spend(nbytes=sum(map(attrgetter("nbytes"), group)))
-        add(_dumps([*map(_layout_of, group)]))
-        others = []
-        for array in group:
-            if array.dtype.char in _DENSE and array.flags.c_contiguous:
-                add(array)
-            else:
-                others.append(_of_array(array))
-        return others
 
-    def _of_set(self, members: set[Any]) -> Any:
-        with suppress(ValueError):
-            return _dumps(members)
-        return sorted(map(self.hash, members))
+class _TreeWalk(_Walk):
+    """Visits a shared part once for each of its uses, and gives up early at a cycle."""
 
-    def _of_objects(self, kind: Any, group: list[Any]) -> Iterable[Any]:
-        if kind in reducers.reducers_of_refs:
-            return map(self._of_handle, group)
-        if kind not in reducers.custom_reducers:
-            if kind is CodeType:
-                return map(attrgetter("co_code", "co_names", "co_consts"), group)
-            if issubclass(kind, Enum):
-                return map(attrgetter("_name_", "_value_"), group)
-            if kind.__module__ == "torch.storage":
-                return map(_of_storage, group)
-            if kind.__module__ == "numpy" and kind in arrays.reducers:
-                return [sys.modules["numpy"].array(group)]  # They are scalars.
-        reduce = reducers.by_value_pickler().dispatch_table.get(kind, _reduce)
-        try:
-            return [*map(_with_items, map(reduce, group))]
-        except TypeError:
-            return ()
+    _repeats, _search_at = 0, _FEW
+
+    def _enter(self, kind: type, group: list[Any]) -> list[Any]:
+        if self._depth > _DEPTH_MAX:
+            raise _UnfoldsError
+        if id(sample := group[len(group) // 2]) in self._unfolded_ids:
+            self._repeats += len(group)
+            if self._repeats > self._search_at:  # The searches back off exponentially.
+                self._search_at = self._repeats * 3 // 2
+                _CycleSearch(self._hasher).hash(sample)
+        return super()._enter(kind, group)
 
 
 class _GraphWalk(_Walk):
-    """Visits each object once, and replaces its later uses with its number."""
+    """Replaces the later uses of an object with back references, except for `unfolded` types."""
 
-    def __init__(self, of_handle: OfHandle, members_max: int, bytes_max: int) -> None:
-        super().__init__(of_handle, members_max, bytes_max)
-        self._seen: dict[int, tuple[int, Any]] = {}
+    def __init__(self, hasher: ContentHasher, unfolded: tuple[type, ...] = ()) -> None:
+        super().__init__(hasher)
+        self._unfolded, self._uses = unfolded, 0
+        self._first_uses: dict[int, int] = {}
 
-    def _entering(self, level: list[Any], _depth: int, /) -> list[Any]:
-        for at, each in enumerate(level):
-            kind = type(each)
-            if kind in _NUMBERS or (kind in _TEXTS and len(each) < _SHORT_TEXT):
-                continue
-            if id(each) in self._seen:
-                level[at] = self._seen[id(each)][0]
-            else:
-                self._seen[id(each)] = len(self._seen), each  # This also keeps its id in use.
-        return level
-
-    def _of_set(self, members: set[Any]) -> Any:
-        with suppress(ValueError):
-            return _dumps(members)
-        return [*members]
+    def _enter(self, kind: type, group: list[Any]) -> list[Any]:
+        if kind in self._unfolded:
+            return super()._enter(kind, group)
+        start, known = self._uses, len(self._first_uses)
+        self._uses += len(group)
+        self._budget += _GROWTH_MAX * len(group)
+        firsts = [*map(self._first_uses.setdefault, map(id, group), count(start))]
+        are_new = len(self._first_uses) - known == len(group)
+        self._add(None if are_new else firsts)
+        return group if are_new else [*compress(group, map(eq, firsts, count(start)))]
 
 
-def _positions(members: list[Any], distinct: dict[Any, None]) -> list[int]:
-    return [*map({each: at for at, each in enumerate(distinct)}.__getitem__, members)]
+class _CycleSearch(_GraphWalk):
+    """Raises _UnfoldsError if a value contains itself."""
 
-
-def _with_items(reduced: Any) -> Any:
-    """Return the result of a reducer with lists in place of its iterators."""
-    if type(reduced) is str or not any(reduced[3:5]):
-        return reduced if type(reduced) is str else reduced[:3]
-    return *reduced[:3], *(None if each is None else [*each] for each in reduced[3:5])
-
-
-def _of_definition(value: Any) -> Any:
-    """Return the name of a class or function, and its content if a task may have created it."""
-    name = f"{value.__module__}.{value.__qualname__}"
-    if isinstance(value, type):
-        attributes = vars(value).items() if "<locals>" in name else ()
-        return name, [each for each in attributes if type(each[1]) in (FunctionType, *_ATOMS)]
-    if is_by_reference(value):
-        return name
-    cells = [each.cell_contents for each in value.__closure__ or () if each != CellType()]
-    used = (value.__globals__.get(each) for each in value.__code__.co_names)
-    constants = [each for each in used if type(each) in _ATOMS or type(each) is arrays.array_type]
-    return value.__code__, value.__defaults__, value.__kwdefaults__, vars(value), cells, constants
-
-
-def _of_array(array: Any) -> Any:
-    """Return the content of an array whose memory is not just its elements in order."""
-    if array.dtype.names:
-        return [(name, array[name]) for name in array.dtype.names]
-    if array.dtype.char in "gG":  # A long double has padding.
-        rounded = array.astype(complex)
-        return rounded, (array - rounded).astype(complex)
-    if array.dtype.char in "mM":
-        return array.dtype.str, array.view("i8")
-    if array.dtype.char in _DENSE:
-        return array.T if array.flags.f_contiguous else array.copy()
-    return array.ravel().tolist()
-
-
-def _of_storage(storage: Any) -> Any:
-    torch: Any = sys.modules["torch"]
-    untyped = getattr(storage, "_untyped_storage", storage).cpu()
-    return torch.empty(0, dtype=torch.uint8).set_(untyped).clone().numpy()
+    def _enter(self, kind: type, group: list[Any]) -> list[Any]:
+        if 0 in map(self._first_uses.get, map(id, group)):
+            raise _UnfoldsError
+        return super()._enter(kind, group)

@@ -59,7 +59,9 @@ class Streams:
         stream = self.open.get(item.number)
         if stream is None or stream.is_broken:
             return False
-        return (is_end or item.index == stream.arrived) and item.before != stream.checksum
+        # An actor's attempt has no checksums if it has begun under cluster version 5.
+        is_next = item.index == stream.arrived and item.after != 0
+        return (is_end or is_next) and stream.checksum not in (0, item.before)
 
     def on_yielded(self, worker: ProcessId, item: messages.Yielded, result: bytes) -> None:
         """Handle YIELDED. Items that a retry repeats are acknowledged and discarded."""

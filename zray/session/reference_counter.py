@@ -40,7 +40,7 @@ from typing import Any
 
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import knobs, messages, outcome
-from zray.protocol.attempts import AttemptId, split_attempt
+from zray.protocol.attempts import AttemptId, checksum_in, split_attempt
 from zray.protocol.codec import encode
 from zray.protocol.ids import (
     ObjectId,
@@ -90,6 +90,8 @@ class ReferenceCounter:
         """The units that the node counts for this process. A private object has no entry."""
         self.registered: set[RefKey] = set()
         """Results that the node holds for this process: stored ones, or ones that contain refs."""
+        self.checksums: dict[RefKey, int] = {}
+        """The checksums that tasks have sent with their stored results."""
         self.attempts: dict[RefKey, AttemptId] = {}
         """The attempt ids of the stored results that have not been shared yet."""
         self.task_arguments: set[RefKey] = set()
@@ -320,6 +322,7 @@ class ReferenceCounter:
         elif number in self.registered:
             self.discard_result(number)
             self.attempts.pop(number, None)
+            self.checksums.pop(number, None)
             self.registered.discard(number)
         elif result is not None and result[0] == outcome.STORED and not units:
             self.free_private(number)
@@ -486,6 +489,8 @@ class ReferenceCounter:
             result, attempt = split_attempt(result)
             if attempt:
                 self.attempts[number] = attempt
+                if checksum := checksum_in(attempt):
+                    self.checksums[number] = checksum
         elif tag == outcome.WITH_REFS:
             self.registered.add(number)
             _contained, result = outcome.split_refs(result)

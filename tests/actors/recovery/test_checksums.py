@@ -15,8 +15,9 @@ import uuid
 
 import pytest
 
-from zray.actors.recovery import checksums
-from zray.actors.recovery.checksums import checksum_of, checksum_of_call, checksum_of_output
+from zray.actors.recovery.checksums import checksum_of
+from zray.compat.legacy_outputs import checksum_of_call, checksum_of_output
+from zray.serialization import lenient_checksum
 
 
 @dataclasses.dataclass
@@ -86,9 +87,9 @@ def test_the_objects_of_libraries_do_not_count():
     )
 
 
-@pytest.mark.reaches("actors.recovery.checksums._DEPTH_MAX", 3)
+@pytest.mark.reaches("serialization.lenient_checksum.DEPTH_MAX", 3)
 def test_one_warning_says_that_deeply_nested_parts_are_not_compared(caplog):
-    checksums._warn_of_depth.cache_clear()
+    lenient_checksum._warn_of_depth.cache_clear()
     assert checksum_of([[[1]]]) != checksum_of([[[2]]])
     assert not caplog.records
     assert checksum_of([1, [[[1]]]]) != checksum_of([2, [[[1]]]])

@@ -1,8 +1,17 @@
 """Equal values have equal hashes, however their parts are shared, and other values do not."""
 
+import array
 import collections
 import dataclasses
+import datetime
+import os
 import pickle
+import random
+import socket
+import subprocess
+import sys
+import threading
+import uuid
 
 import numpy as np
 import pytest
@@ -10,12 +19,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zray.serialization import blob
-from zray.serialization.content_hash import content_hash
+from zray.serialization.content_hash import ContentHasher
 
 
-def hash_of(value):
-    encoded = blob.encode(value)
-    return content_hash(value, None, len(encoded.inband), encoded.nbytes)
+def hash_of(value, is_strict=True):
+    return ContentHasher(None, is_strict=is_strict).hash(value)
+
+
+def lenient(value):
+    return hash_of(value, is_strict=False)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,14 +57,17 @@ def test_hashes_are_equal_exactly_if_the_values_are(values):
     for one in values:
         for other in copies:
             assert (hash_of(one) == hash_of(other)) == (repr(one) == repr(other))
+            assert (hash_of([one] * 300) == hash_of([other] * 300)) == (repr(one) == repr(other))
+            assert (lenient(one) == lenient(other)) == (one == other)
+            assert (lenient([one] * 300) == lenient([other, one] * 150)) == (one == other)
     assert hash_of([values[0]] * 2) == hash_of([values[0], copies[0]])
 
 
 def padded(fill, reward=1.5):
     dtype = np.dtype([("done", "?"), ("reward", "f8")], align=True)
-    array = np.frombuffer(bytearray([fill]) * dtype.itemsize, dtype)
-    array["done"], array["reward"] = True, reward
-    return array
+    records = np.frombuffer(bytearray([fill]) * dtype.itemsize, dtype)
+    records["done"], records["reward"] = True, reward
+    return records
 
 
 def cycle(number):
@@ -86,7 +101,42 @@ def model(number):
     return torch.nn.LSTM(2, 2), torch.eye(2).to_sparse()
 
 
+class Node:
+    def __init__(self, parent, value):
+        self.parent, self.children, self.value = parent, set(), value
+        if parent is not None:
+            parent.children.add(self)
+
+
+def tree(number):
+    nodes = [Node(None, 0)]
+    for index in range(1, 500):
+        nodes.append(Node(nodes[index // 4], index))
+    nodes[-1].value = -number
+    return nodes[0]
+
+
+def graph(number):
+    value = pytest.importorskip("networkx").path_graph(200)
+    value.add_edge(7, 99, weight=number)
+    return value
+
+
+def shuffled(items):
+    return random.SystemRandom().sample([*items], len(items))
+
+
 MAKERS = {
+    "tree": tree,
+    "graph": graph,
+    "long set": lambda number: {*shuffled(range(0, 1 << 33, 1 << 20)), -number},
+    "set of nested objects": lambda number: {Step(Step((x, number))) for x in shuffled("abcdef")},
+    "array.array": lambda number: array.array("q", [number]),
+    "exception": ValueError,
+    "uuid": lambda number: uuid.UUID(int=number),
+    "date": lambda number: datetime.date(2020, 1, number),
+    "defaultdict": lambda number: collections.defaultdict(list, a=[number]),
+    "beside a lock": lambda number: Step([threading.Lock(), number]),
     "cycle": cycle,
     "tower": tower,
     "class": local_class,
@@ -110,3 +160,110 @@ def test_only_the_content_of_an_unusual_value_counts(name):
     make = MAKERS[name]
     first, again, other = (hash_of(make(number)) for number in (1, 1, 2))
     assert first == again != other
+    assert hash_of([make(1), *range(200)]) == hash_of([make(1), *range(200)])
+    if name != "class":
+        assert lenient(make(1)) == lenient(make(1)) != lenient(make(2))
+
+
+def test_an_opaque_object_counts_by_its_class():
+    def of(state, number, padding):
+        with socket.socket() as connection:
+            return ContentHasher(None, {id(state)}).hash([state, connection, number, *padding])
+
+    for padding in ((), range(200)):
+        assert of([1], 1, padding) == of([2], 1, padding) != of([1], 2, padding)
+
+
+def test_a_cycle_is_noticed_before_it_has_unfolded(monkeypatch):
+    value, sizes, contents = tree(1), [], ContentHasher.contents
+
+    def counted(self, kind, group):
+        sizes.append(len(group) * (kind is Node))
+        return contents(self, kind, group)
+
+    monkeypatch.setattr(ContentHasher, "contents", counted)
+    hash_of(value)
+    assert 500 <= sum(sizes) < 1500
+
+
+def test_the_views_that_a_graph_has_cached_do_not_count():
+    used = graph(1)
+    assert (len(used.edges), used.degree[0]) == (200, 1)
+    assert hash_of(used) == hash_of(graph(1))
+
+
+DTYPES = [
+    *("int64", "float32", "object", "str", "string[python]", "category", "Int64", "Sparse[int]"),
+    *("datetime64[ns]", "datetime64[ns, UTC]", "timedelta64[s]", "int8[pyarrow]"),
+]
+
+
+@pytest.mark.parametrize("width", [2, 20])
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_the_blocks_and_chunks_of_a_frame_do_not_count(dtype, width):
+    pd = pytest.importorskip("pandas")
+
+    def whole(*numbers):
+        return pd.DataFrame({f"c{n}": pd.Series(numbers).astype(dtype) for n in range(width)})
+
+    first, pieced = whole(1, 2, 3), pd.DataFrame()
+    for name, column in whole(3, 1, 2, 3).items():
+        pieced[name] = pd.concat([column[1:2], column[2:]], ignore_index=True)
+    pd.testing.assert_frame_equal(first, pieced)
+    restored = blob.decode(blob.to_bytes(blob.encode(pieced)))
+    assert len({*map(lenient, (first, pieced, restored))}) == 1
+    others = whole(1, 3, 2), first.rename(columns={"c0": "x"}), first.set_axis([0, 1, 5])
+    assert len({*map(lenient, (first, *others))}) == 4
+
+
+@pytest.mark.parametrize("make", [int, str, bool, lambda n: [n], lambda n: {"a": [str(n)]}])
+def test_the_memory_around_a_slice_of_an_arrow_table_does_not_count(make):
+    pa = pytest.importorskip("pyarrow")
+
+    def table(*numbers):
+        return pa.table({"n": [None if each is None else make(each) for each in numbers]})
+
+    for gap in (None, 1):
+        assert lenient(table(0, gap, 1)) == lenient(table(7, 0, gap, 1, 8).slice(1, 3))
+        assert lenient(table(0, gap, 1)) not in map(lenient, (table(gap, 0, 1), table(0, gap, 0)))
+
+
+def test_the_strides_of_arrays_and_tensors_do_not_count():
+    tensor = pytest.importorskip("torch").arange(9.0).reshape(3, 3)
+    assert lenient(tensor.T) == lenient(tensor.T.contiguous()) != lenient(tensor)
+    assert lenient(tensor.bfloat16()[1]) == lenient(tensor[1].bfloat16()) != lenient(tensor[1])
+    values = tensor.numpy()
+    assert lenient(values.T) == lenient(values.T.copy()) != lenient(values)
+
+
+SCRIPT = """
+import dataclasses, time, numpy
+from zray.serialization.content_hash import ContentHasher
+
+@dataclasses.dataclass(frozen=True)
+class Order:
+    item: str
+    at: float = dataclasses.field(default_factory=time.time, compare=False)
+
+    def price(self):
+        return EDIT
+
+def fee(rate=EDIT):
+    return EDIT
+
+words = {*"abcdefgh"}
+value = [words, dict.fromkeys(words), {Order(x): 1 for x in words}, fee, Order, numpy.ones(2)]
+cycle = [value]
+cycle.append(cycle)
+print(*(ContentHasher(None).hash(each) for each in (value, [value] * 300, cycle)))
+"""
+STORED = "18028548467166976876 11979906954063855157 2758653752633855539"
+"""Journals have these hashes. A change needs a new kind of checksum."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("run", "12")
+def test_a_later_run_of_an_edited_script_has_the_stored_hashes(run):
+    command = [sys.executable, "-c", SCRIPT.replace("EDIT", run)]
+    output = subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": run}, text=True)
+    assert output.strip() == STORED

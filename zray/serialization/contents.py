@@ -1,0 +1,310 @@
+"""Reduces an object to the content that content_hash.py covers.
+
+The content is usually what pickle would send. Equal arrays, tensors, tables and frames have
+different pickles if their strides, chunks or blocks differ, so those get a canonical form. Journals
+store the hashes, so a change to a form needs a new kind of checksum.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import pickle
+import sys
+from collections.abc import Callable
+from enum import Enum
+from functools import cached_property, lru_cache, partial
+from io import TextIOWrapper
+from operator import attrgetter, methodcaller
+from types import CellType, CodeType, FunctionType, ModuleType
+from typing import Any
+
+from xxhash import xxh3_64_intdigest
+
+from zray.errors import ZrayError
+from zray.protocol import knobs
+
+from . import blob, reducers, tensors
+from .module_sources import is_users_class
+from .snapshots import is_by_reference
+
+ATOMS = frozenset((int, float, complex, bool, type(None), str, bytes, bytearray))
+Form = Callable[[Any], Any]
+_DENSE = frozenset("?bhilqnpBHILQNPefdFDSU")
+"""The codes of the dtypes that export a buffer, and have no padding."""
+_PICKLE_HOOKS = ("__reduce_ex__", "__reduce__", "__getstate__", "__getnewargs__", "__slots__")
+_WIDE = 16
+"""A frame with more columns is read by dtype, because pandas is slow to return one column."""
+_reduce = methodcaller("__reduce_ex__", 5)
+
+
+def form_of(kind: type, is_strict: bool) -> Form:
+    """Return the function that returns the content of an instance."""
+    return _form_of(kind, is_strict, reducers.custom_reducers.get(kind))
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def _form_of(kind: Any, is_strict: bool, custom: Form | None) -> Form:
+    if kind is _class("numpy", "ndarray"):
+        return _of_strided_array if is_strict else _of_array
+    for module, name, form in _LIBRARY_FORMS:
+        if issubclass(kind, _class(module, name)):
+            return form
+    if kind is FunctionType:
+        return partial(_of_function, is_strict=is_strict)
+    if issubclass(kind, type):
+        return _of_class if is_strict else attrgetter("__name__")
+    if custom is None:
+        for base, form in _STANDARD_FORMS:
+            if issubclass(kind, base):
+                return form
+    reduce = custom or reducers.by_value_pickler().dispatch_table.get(kind)
+    ignored = _ignored_attributes(kind, is_strict)
+    if reduce is None:
+        has_hooks = any(vars(base).get(x) for base in kind.__mro__[:-1] for x in _PICKLE_HOOKS)
+        if kind.__new__ is object.__new__ and kind.__dictoffset__ and not has_hooks:
+            return (lambda value: _without(ignored, vars(value))) if ignored else vars
+        if ignored and not kind.__dictoffset__ and dataclasses.is_dataclass(kind):
+            names = {each.name for each in dataclasses.fields(kind)} - ignored
+            return lambda value: {name: getattr(value, name, None) for name in sorted(names)}
+        if issubclass(kind, tuple) and hasattr(kind, "_fields") and not kind.__dictoffset__:
+            return tuple
+    return partial(_of_reduction, reduce or _reduce, ignored)
+
+
+def _class(module: str, name: str) -> Any:
+    """Return a class for issubclass(), without importing its library."""
+    return getattr(sys.modules.get(module), name, ())
+
+
+def _ignored_attributes(kind: Any, is_strict: bool) -> set[str]:
+    """Return the fields that == ignores, and the cached properties of dataclasses and libraries."""
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) and not is_strict else ()
+    return {each.name for each in fields if not each.compare} | {
+        name
+        for base in kind.__mro__
+        for name, member in vars(base).items()
+        if type(member) is cached_property and (fields or not is_users_class(base))
+    }
+
+
+def _without(ignored: set[str], attributes: Any) -> dict[str, Any]:
+    return {name: each for name, each in attributes.items() if name not in ignored}
+
+
+def _of_reduction(reduce: Form, ignored: set[str], value: Any) -> Any:
+    reduced = reduce(value)
+    if type(reduced) is str:
+        return reduced
+    make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+    if ignored and type(state) is dict:
+        state = _without(ignored, state)
+    if pairs is not None:
+        pairs = dict(pairs) if isinstance(value, dict) else [*pairs]
+    return None if make is type(value) else make, state, items and [*items], pairs, *arguments
+
+
+def _of_snapshot(snapshot: blob.EncodedSnapshot) -> Any:
+    data = blob.to_bytes(snapshot.encoded())
+    try:
+        return blob.decode(data)
+    except ZrayError:  # Only its reader may have what it needs.
+        return data
+
+
+# -- Code ----------------------------------------------------------------------------------------
+
+
+def _of_class(cls: type) -> Any:
+    attributes = vars(cls).items() if "<locals>" in cls.__qualname__ else ()
+    return cls.__name__, [each for each in attributes if type(each[1]) in (FunctionType, *ATOMS)]
+
+
+def _of_function(function: Any, *, is_strict: bool) -> Any:
+    """Return the name of a function, and the values that the program has bound to it."""
+    name, code = f"{function.__module__}.{function.__qualname__}", function.__code__
+    if not (is_strict or "<" in code.co_qualname) or is_by_reference(function):
+        return name
+    cells = [each.cell_contents for each in function.__closure__ or () if each != CellType()]
+    bound = name, function.__defaults__, function.__kwdefaults__, cells
+    if not is_strict:  # Only its code tells a lambda from its neighbours.
+        return *bound, code if code.co_name == "<lambda>" else None
+    used, array = map(function.__globals__.get, code.co_names), _class("numpy", "ndarray")
+    return *bound, code, vars(function), [x for x in used if type(x) in ATOMS or type(x) is array]
+
+
+# -- Arrays and tables ---------------------------------------------------------------------------
+
+
+def _of_array(array: Any) -> Any:
+    dtype = array.dtype
+    if dtype.char in _DENSE:
+        dense = array if array.flags.c_contiguous else array.copy()
+        return xxh3_64_intdigest(dense, _seed_of(dtype, array.shape))
+    if dtype.names:
+        return [(name, array[name]) for name in dtype.names]
+    if dtype.char in "gG":  # A long double has padding.
+        rounded = array.astype(complex)
+        return rounded, (array - rounded).astype(complex)
+    if dtype.char in "mM":
+        return dtype.str, array.view("i8")
+    return array.shape, array.ravel().tolist()
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def _seed_of(dtype: Any, shape: tuple[int, ...]) -> int:
+    return xxh3_64_intdigest(f"{dtype.str}{shape}".encode())
+
+
+def _of_strided_array(array: Any) -> Any:
+    return ("transposed", array.T) if array.flags.fnc else _of_array(array)
+
+
+def _of_scalar(scalar: Any) -> Any:
+    is_dense = scalar.dtype.char in _DENSE
+    return scalar.item() if is_dense else sys.modules["numpy"].asarray(scalar)
+
+
+def _of_tensor(tensor: Any) -> Any:
+    torch, attributes, tensor = sys.modules["torch"], vars(tensor) or None, tensor.detach()
+    if tensor.is_nested:
+        return tensor.unbind()
+    if tensor.is_meta:
+        elements = None
+    elif tensor.is_quantized:
+        elements = tensor.dequantize()
+    elif tensor.layout != torch.strided:
+        sparse = tensor.to_sparse().coalesce()
+        elements = sparse.indices(), sparse.values()
+    else:
+        dense = tensor.cpu().resolve_conj().resolve_neg().contiguous()
+        make, elements = tensors.reduce_tensor(dense)[:2]
+        if make is tensors.rebuild_tensor:
+            elements = xxh3_64_intdigest(elements[0])
+    return str(tensor.dtype), elements, attributes, *tensor.shape
+
+
+def _of_storage(storage: Any) -> Any:
+    torch = sys.modules["torch"]
+    return torch.empty(0, dtype=torch.uint8).set_(storage.untyped().cpu())
+
+
+def _of_arrow_table(table: Any) -> Any:
+    return table.schema.names, table.schema.metadata, [*map(_of_arrow_array, table.columns)]
+
+
+def _of_arrow_array(array: Any) -> Any:
+    arrow, kind, nulls = sys.modules["pyarrow"], array.type, None
+    if isinstance(array, arrow.ChunkedArray):
+        array = array.chunk(0) if array.num_chunks == 1 else array.combine_chunks()
+    if array.null_count:  # The memory under a null is not initialized.
+        nulls, array = array.is_null(), array.drop_null()
+    return str(kind), nulls, _arrow_elements(arrow, array) if len(array) else None
+
+
+def _arrow_elements(arrow: Any, array: Any) -> Any:
+    start, stop = array.offset, array.offset + len(array)
+    is_large = isinstance(array, arrow.LargeStringArray | arrow.LargeBinaryArray)
+    if is_large or isinstance(array, arrow.StringArray | arrow.BinaryArray):
+        _validity, offsets, data = array.buffers()
+        ends = sys.modules["numpy"].frombuffer(offsets, "i8" if is_large else "i4", stop + 1)
+        text = memoryview(data or b"")[ends[start] : ends[stop]]
+        return xxh3_64_intdigest(text, xxh3_64_intdigest(ends[start:] - ends[start]))
+    if isinstance(array, arrow.NumericArray | arrow.FixedSizeBinaryArray):
+        width = array.type.byte_width
+        return xxh3_64_intdigest(memoryview(array.buffers()[1])[start * width : stop * width])
+    if isinstance(array, arrow.BooleanArray):
+        return array.to_numpy(zero_copy_only=False)
+    if isinstance(array, arrow.DictionaryArray):
+        return array.dictionary_decode()
+    if isinstance(array, arrow.ExtensionArray):
+        return array.storage
+    if isinstance(array, arrow.StructArray | arrow.FixedSizeListArray):
+        return array.flatten()
+    if type(array) in (arrow.ListArray, arrow.LargeListArray):
+        return array.value_lengths(), array.flatten()
+    return array.to_pylist()
+
+
+def _of_frame(frame: Any) -> Any:
+    if len(frame.columns) <= _WIDE:
+        columns = [_of_column(each) for _name, each in frame.items()]
+    else:
+        columns, by_dtype = [], dict[Any, list[int]]()
+        for at, dtype in enumerate(frame.dtypes.tolist()):
+            if isinstance(dtype, _class("numpy", "dtype")):
+                by_dtype.setdefault(dtype, []).append(at)
+            else:
+                columns.append(_of_column(frame.iloc[:, at]))
+        for each in by_dtype.values():
+            columns.append((each, _of_array(frame.take(each, axis=1).to_numpy().T)))
+    return _of_index(frame.columns), _of_index(frame.index), frame.attrs or None, *columns
+
+
+def _of_series(series: Any) -> Any:
+    return series.name, _of_index(series.index), series.attrs or None, _of_column(series)
+
+
+def _of_index(index: Any) -> Any:
+    if index.nlevels > 1:
+        return [*map(index.get_level_values, range(index.nlevels))]
+    if isinstance(index, _class("pandas", "RangeIndex")):  # It would cache its values.
+        return index.name, _of_array(
+            sys.modules["numpy"].arange(index.start, index.stop, index.step)
+        )
+    return index.name, _of_column(index)
+
+
+def _of_column(column: Any) -> Any:
+    if isinstance(column.dtype, _class("numpy", "dtype")):
+        return _of_array(column.values)
+    return _of_extension_array(column.array)
+
+
+def _of_extension_array(array: Any) -> Any:
+    pandas, dtype = sys.modules["pandas"], array.dtype
+    if isinstance(array, pandas.arrays.ArrowExtensionArray):
+        return _of_arrow_array(array.__arrow_array__())
+    if isinstance(array, pandas.Categorical):
+        return array.categories, array.ordered, array.codes
+    if isinstance(array, pandas.arrays.SparseArray):
+        return array.fill_value, array.sp_index, array.sp_values
+    if isinstance(array, pandas.arrays.PeriodArray) or dtype.kind in "mM":
+        return str(dtype), array.astype("i8")
+    nulls = array.isna()
+    return str(dtype), nulls, array[~nulls].to_numpy()
+
+
+_STANDARD_FORMS: tuple[tuple[Any, Form], ...] = (
+    # Its generator may have changed the value since.
+    (blob.EncodedSnapshot, _of_snapshot),
+    (Enum, attrgetter("name", "value")),
+    (CodeType, attrgetter("co_code", "co_names", "co_consts")),
+    (ModuleType, attrgetter("__name__")),
+    (pickle.PickleBuffer, lambda buffer: xxh3_64_intdigest(buffer.raw())),
+    (set | frozenset, lambda members: ({*members}, getattr(members, "__dict__", None))),
+    (ZrayError, lambda error: getattr(error, "cause", None)),  # The rest names processes.
+    (TextIOWrapper, lambda _file: None),  # cloudpickle would read the file.
+)
+_LIBRARY_FORMS: tuple[tuple[str, str, Form], ...] = (
+    ("pathlib", "PurePath", str),
+    ("uuid", "UUID", str),
+    ("decimal", "Decimal", str),
+    ("datetime", "date", str),
+    ("numpy", "generic", _of_scalar),
+    ("torch", "Tensor", _of_tensor),
+    ("torch", "TypedStorage", _of_storage),
+    ("torch", "UntypedStorage", _of_storage),
+    ("pyarrow", "Table", _of_arrow_table),
+    ("pyarrow", "RecordBatch", _of_arrow_table),
+    ("pyarrow", "Array", _of_arrow_array),
+    ("pyarrow", "ChunkedArray", _of_arrow_array),
+    ("pandas", "DataFrame", _of_frame),
+    ("pandas", "Series", _of_series),
+    ("pandas", "Index", _of_index),
+    ("pandas.api.extensions", "ExtensionArray", _of_extension_array),
+)
+
+
+def pickled_content(value: Any) -> Any:
+    """Return what pickle would send, for a value that its canonical form does not support."""
+    return _of_reduction(_reduce, set(), value)
