@@ -59,7 +59,7 @@ def _form_of(kind: Any, is_strict: bool, custom: Form | None) -> Form:
                 return form
     reduce = custom or reducers.by_value_pickler().dispatch_table.get(kind)
     ignored = _ignored_attributes(kind, is_strict)
-    if reduce is None:
+    if reduce is None and not (is_strict and "<locals>" in kind.__qualname__):
         has_hooks = any(vars(base).get(x) for base in kind.__mro__[:-1] for x in _PICKLE_HOOKS)
         if kind.__new__ is object.__new__ and kind.__dictoffset__ and not has_hooks:
             return (lambda value: _without(ignored, vars(value))) if ignored else vars

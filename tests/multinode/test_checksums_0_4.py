@@ -1,0 +1,97 @@
+"""Repeats calls and streams whose first attempt has had the checksums of release 0.4.0."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests import last_release
+from tests.multinode.test_voters import SMALL
+
+PROGRAM = """
+    import os, pathlib, sys, time, zray
+
+    folder = pathlib.Path(sys.argv[2])
+
+    def pause(name):
+        if not (folder / name).exists():
+            (folder / name).touch()
+            while not (folder / "die").exists():
+                time.sleep(0.05)
+            os._exit(1)
+
+    def rows(name):
+        yield {"ids": {1, 2}, "stored": zray.put([1])}
+        pause(name)
+        yield "end"
+
+    class Account:
+        def __init__(self):
+            self.count = 0
+
+        def add(self, _rows):
+            self.count += 1
+            return self.count
+
+        def pay(self, other):
+            reply = zray.get(other.add.remote({"stored": zray.put([1])}))
+            pause("call")
+            return reply, zray.get(other.add.remote([2]))
+
+        def rows(self, name):
+            yield from rows(name)
+
+    zray.init(sys.argv[1])
+    far = {"num_cpus": 0, "resources": {"far": 0.1}}
+    plain = zray.remote(Account).options(max_restarts=-1, max_task_retries=-1, **far)
+    journaled = plain.options(recovery="state", survives="node")
+    ledger = journaled.options(resources={"near": 1}, survives=None).remote()
+    payer, actors = journaled.remote(), {"plain": plain.remote(), "items": journaled.remote()}
+    paid = payer.pay.remote(ledger)
+    streams = [each.rows.remote(name) for name, each in actors.items()]
+    streams.append(zray.remote(rows).options(**far).remote("task"))
+    firsts = [*map(next, streams)]
+    while len([*folder.iterdir()]) < 4:
+        time.sleep(0.05)
+    print("ready", flush=True)
+    assert zray.get(paid) == (1, 2)
+    assert [zray.get([*each]) for each in streams] == [["end"]] * 3
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("change", ["upgrade", "rollback", "raise"])
+def test_equal_attempts_raise_no_alarm(place, tmp_path, change):
+    old, new = last_release.install(tmp_path / "old"), Path(sys.executable).parent
+    where = {"env": place.env | {"PYTHONPATH": ""}, "cwd": place.folder, "text": True}
+    (marks := tmp_path / "marks").mkdir()
+
+    def command(release, name, *words):
+        line = [release / "zray-node", *words, "--dir", place.folder / name]
+        return subprocess.check_output(line, timeout=90, **where)
+
+    def start(release, name):
+        role = ("--head",) if name == "near" else ("--join", head["address"])
+        options = "--resources", json.dumps({name: 1}), "--keys", "none"
+        return json.loads(command(release, name, "start", *SMALL, *role, *options))
+
+    start(old, "near")
+    command(old, "near", "stop")
+    head = start(new, "near")
+    first, second = (old, new) if change == "upgrade" else (new, old)
+    start(first, "far")
+    line = [new / "python", place.program(PROGRAM), head["directory"], marks]
+    place.children.append(driver := subprocess.Popen(line, stdout=subprocess.PIPE, **where))
+    assert driver.stdout.readline() == "ready\n"
+    if change == "raise":
+        command(new, "near", "cluster-version", "--raise")
+        (marks / "die").touch()
+    else:
+        command(first, "far", "stop", "--force")
+        start(second, "far")
+    driver.communicate(timeout=90)
+    assert driver.returncode == 0
+    place.children.remove(driver)
