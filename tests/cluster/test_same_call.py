@@ -175,3 +175,35 @@ def test_the_items_of_a_journaled_generator_count_alike(make, kind, form, second
     caller = make(kind)
     *_, last = caller.run.options(num_returns="streaming").remote(amounts)
     assert get(last) == "end" if second == 10 else "another value" in str(last.exception())
+
+
+@KINDS
+def test_restored_handles_and_models_raise_no_alarm(make, kind, tmp_path):
+    def keep(self, *values):
+        torch = pytest.importorskip("torch")
+        model, itself = torch.nn.Linear(2, 2), zray.get_runtime_context().current_actor
+        self.kept = values, model, torch.optim.Adam(model.parameters()), itself, Echo.remote(), Echo
+
+    def pay(self, ledger):
+        if is_first := attempt(tmp_path / "n") == 1:
+            zray.get(self.kept[0][0]["used"].read.remote())
+        zray.get(ledger.run.remote(credit, self.kept))
+        self.add(die() if is_first else 10)
+        zray.get(self.kept[0][0]["used"].read.remote())
+
+    keys = zray.KeyedActors(AsyncAccount, name="passed", shards=1)
+    caller, ledger = make(kind), make("state")
+    get(caller.run.remote(keep, keys, keys["a"].add, zray.topic("news"), echo, ledger))
+    check(caller, ledger, caller.run.remote(pay, ledger), differs=False)
+    keys.close()
+
+
+@KINDS
+def test_another_actor_of_the_same_class_is_another_argument(make, kind, tmp_path):
+    def pay(_self, ledger, payees):
+        zray.get(ledger.run.remote(credit, payees[attempt(tmp_path / "n") - 1]))
+        die()
+
+    caller, ledger = make(kind), make("state")
+    call = caller.run.remote(pay, ledger, [Echo.remote(), Echo.remote()])
+    assert "other arguments" in str(call.exception())

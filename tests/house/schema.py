@@ -57,7 +57,8 @@ ACTORS = (
 )
 """zray's own actors run the release of their node, and their callers may have another."""
 EXCUSED: dict[str, str] = {
-    "TaskSpec": "`any_attempt` is now `comparison`, which is still a bool under version 5",
+    "protocol.specs.TaskSpec": "`any_attempt` is now `comparison`, and a bool under version 5",
+    "actors.recovery.attempts.SentCall": "`puts` is now `marks`, and has no ids under version 5",
 }
 """The reason for each entry that differs from the previous version in a harmless way, such as a
 renamed field, or a message that only the version before that one has sent."""

@@ -26,7 +26,7 @@ VERSIONS = (
     Fault(
         "attempts: a stream continues with the items of another attempt",
         "zray/session/generators.py",
-        "and item.before != stream.checksum",
+        "and stream.checksum not in (0, item.before)",
         "and False",
         "tests/differential/test_differential.py -k seed1-nodes1",
     ),

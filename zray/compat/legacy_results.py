@@ -13,7 +13,7 @@ from xxhash import xxh3_64
 from zray.client.core_worker import CoreWorker
 from zray.compat.legacy_content_hash import content_hash
 from zray.errors import ZrayError
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.fields import COUNT_BOUND
 from zray.protocol.ids import task_number_of
 from zray.refs import ObjectRef
@@ -21,7 +21,7 @@ from zray.serialization import blob, reducers
 
 _USUAL_SIZES = (1 << 20, 1 << 28)
 """The sizes of the pickle and of the blob that are assumed without an encoding."""
-_REFS_KEPT = 100_000
+_REFS_MAX = knobs.raises(100_000)
 """The references of one task whose checksums are kept. If a result contains an older one that is
 still pending, that result counts as different in each attempt."""
 
@@ -53,7 +53,8 @@ class ResultChecksums:
     def _remember(self, number: int, checksum: int) -> None:
         if (known := self._of_refs) is not None:
             known[number] = checksum
-            if len(known) > _REFS_KEPT:
+            if len(known) > _REFS_MAX:
+                knobs.reached("_REFS_MAX")
                 self._of_refs = dict([*known.items()][len(known) // 2 :])
 
     def of_result(self, value: Any, encoded: blob.Encoded) -> int:

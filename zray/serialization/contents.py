@@ -57,6 +57,11 @@ def _form_of(kind: Any, is_strict: bool, custom: Form | None) -> Form:
         for base, form in _STANDARD_FORMS:
             if issubclass(kind, base):
                 return form
+    return _form_of_instance(kind, is_strict, custom)
+
+
+def _form_of_instance(kind: Any, is_strict: bool, custom: Form | None) -> Form:
+    """Return the class's reducer, or a shortcut if pickle would only send the attributes."""
     reduce = custom or reducers.by_value_pickler().dispatch_table.get(kind)
     ignored = _ignored_attributes(kind, is_strict)
     if reduce is None and not (is_strict and "<locals>" in kind.__qualname__):

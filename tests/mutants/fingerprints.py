@@ -1,0 +1,46 @@
+"""Faults that take a repeat for another call, or an equal value for a different one."""
+
+from __future__ import annotations
+
+from tests.mutants.fault import Fault
+
+_CALLS = "tests/cluster/test_same_call.py -k "
+_HASH = "tests/zray/serialization/test_content_hash.py -k "
+
+FINGERPRINTS = (
+    Fault(
+        "fingerprints: a passed result may differ",
+        "actors/recovery/passed_refs.py",
+        "if expected.checksum != self._value(key):",
+        "if False:",
+        _CALLS + "reads_after",
+    ),
+    Fault(
+        "fingerprints: the inputs of a task are ignored",
+        "actors/origins.py",
+        "pending += origin.inputs",
+        "pass",
+        _CALLS + "derived_value",
+    ),
+    Fault(
+        "fingerprints: an await is no read",
+        "zray/refs.py",
+        "if self.client.hooks.on_read is not None:",
+        "if False:",
+        _CALLS + "an_await",
+    ),
+    Fault(
+        "fingerprints: a cycle unfolds",
+        "zray/serialization/content_hash.py",
+        "if self._repeats > self._search_at:",
+        "if False:",
+        _HASH + "noticed",
+    ),
+    Fault(
+        "fingerprints: a repeat changes its kind of checksum",
+        "actors/recovery/output_checksums.py",
+        "if recorded is None else",
+        "if True else",
+        "tests/multinode/test_checksums_0_4.py",
+    ),
+)
