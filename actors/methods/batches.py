@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any
 
 from zray.protocol import knobs
-from zray.protocol.arguments import ArgumentRecord, stored_inputs, unpack_record
+from zray.protocol.arguments import ArgumentRecord, nested_inputs, stored_inputs, unpack_record
 from zray.protocol.ids import return_number
 from zray.protocol.method_names import MethodField
 
@@ -30,7 +30,8 @@ def batch_of(members: list[ActorCall], method: MethodField, *, is_logged: bool) 
     arguments = pickle.dumps(rows if is_logged else None, 5)
     if is_logged:  # A journal pins the stored objects among the entries of a record.
         stored = {key: at for m in members for key, at in stored_inputs(m.arguments).items()}
-        arguments = ArgumentRecord(arguments, dict(enumerate(stored.items())), {}).pack()
+        nested = {key: at for m in members for key, at in nested_inputs(m.arguments).items()}
+        arguments = ArgumentRecord(arguments, dict(enumerate(stored.items())), nested).pack()
     row = first.actor, return_number(first.number, 1), method, BATCHED, arguments
     return ActorCall(first.client, first.incarnation, *row, since=first.since, members=members)
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from zray.journal import journal_reader
 from zray.journal.journal import Journal
 from zray.protocol import outcome
+from zray.protocol.arguments import stored_inputs
 from zray.protocol.packing import packb, packer
 
 from ..actor_call import ActorCall
@@ -64,6 +65,7 @@ class CallLog:
         """With recovery="state", the calls since the checkpoint."""
         self.interrupted: deque[InterruptedCall] = deque()
         """The calls that run before all others. No checkpoint may drop their records until then."""
+        self.running_arguments = b""
         self.is_rerun = False
         """Whether the running call is one of those."""
         self.started_at = _now()
@@ -77,10 +79,11 @@ class CallLog:
         self.started_at = _now()
         if self.is_replayed:
             rows = [call.row()]
-            if call.arguments[0] == outcome.RECORD:
-                self.pins.pin_arguments(call.arguments)
+            stored = stored_inputs(call.arguments) if call.arguments[0] == outcome.RECORD else {}
             if self.queue:
-                self._add_queued(rows)
+                self._add_queued(rows, stored)
+            if stored:
+                self.pins.pin(stored)  # The objects share one wait for their replicas.
             data = _pack((self.commits.completed + 1, rows, self.commits.take_digests()))
             self.nbytes += len(data)
             self.journal.append(journal_reader.CALLS, data)
@@ -94,14 +97,14 @@ class CallLog:
         count += (NUMPY_RNG_MODULE in modules) + (TORCH_RNG_MODULE in modules)
         tracker.baseline = count + tracker.unreplayable
 
-    def _add_queued(self, rows: list[tuple[Any, ...]]) -> None:
+    def _add_queued(self, rows: list[tuple[Any, ...]], stored: dict[bytes, bytes]) -> None:
         pending, queue = self.pending, self.queue
         for position in range(min(BATCH_MAX - 1, len(queue))):
             each = queue[position]  # Other threads only append to the queue.
             pending.append(each)
             rows.append(each.row())
             if each.arguments[0] == outcome.RECORD:
-                self.pins.pin_arguments(each.arguments)
+                stored.update(stored_inputs(each.arguments))
 
     def mark_sending(self) -> None:
         """Record that the running call must finish after a crash, even if its caller has died."""
@@ -109,6 +112,7 @@ class CallLog:
             self.journal.before_append()  # It may commit the earlier calls.
         for call in self.unlogged:
             self.pins.pin_arguments(call.arguments)
+        self.pins.pin_nested(self.running_arguments)
         self.pins.retain_created()
         self.archive.write_code()
         rows = [call.row() for call in self.unlogged]

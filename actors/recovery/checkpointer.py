@@ -344,7 +344,7 @@ class Checkpointer:
                 stored_code.fetch(task.function_id)
         origin = self._origin(always=moves_start)  # This adds the sources to the used code.
         archive.write_code()
-        log.pins.replicate([ref.id for ref in refs])
+        log.pins.replicate(refs, is_checkpoint=True)
         if self._runtime.session.outbox.calls:
             self._runtime.sender.flush()  # The node must know every object that the journal names.
         attempts = self._outgoing.attempts.checkpoint(always=moves_start)

@@ -108,6 +108,7 @@ class JournaledExecutor(PlainExecutor):
         else:
             if call.returns == STREAMING:
                 self._begin_stream(call)
+            log.running_arguments = call.arguments
             commits.begin(0 if log.is_replayed else call_id_of(call))
             self._execute(self._instance, call, self._instance.running, span)
             self._finish(call, may_repeat)
@@ -119,8 +120,8 @@ class JournaledExecutor(PlainExecutor):
                 self._checkpointer.write_if_due()
 
     def _take_over(self, call: ActorCall) -> tuple[bytes | None, object]:
-        """Take over a call's arguments, unless an earlier incarnation has done that."""
-        return (None, None) if self._log.is_rerun else self._pins.take_over(call)
+        """Take over a call's arguments, unless the journal owns them already."""
+        return (None, None) if call.must_finish else self._pins.take_over(call)
 
     def _on_new_call(self, call: ActorCall) -> None:
         if not self._log.is_rerun:

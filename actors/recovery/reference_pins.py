@@ -10,10 +10,12 @@ this process holds them, and that the node knows it. There are four kinds:
 - The references that logged calls have created or received, and that the actor still has. Each is
   *retained* until the call that drops it has committed.
 
-If the journal has a replica, these objects are replicated too. If it is durable, they are archived,
-and a restart or a resume recreates those that the cluster lacks.
+If the journal has a replica, these objects are replicated before the record that needs them is
+written (a write-ahead rule). If it is durable, they are archived, and a restart or a resume
+recreates those that the cluster lacks.
 
-The actor *takes over* the stored arguments of a call before that call uses up its idempotency key.
+The actor *takes over* the stored arguments and the nested references of a call before that call
+uses up its idempotency key. It holds a reference that may be pending, and does not wait for it.
 If they have died with their sender, the call has not happened, and the sender's retry runs it. The
 actor then refuses the later calls of that attempt too, so that the retry keeps their order.
 """
@@ -27,12 +29,13 @@ from typing import Any
 from zray import errors
 from zray.journal import journal_reader
 from zray.journal.journal import Journal
-from zray.protocol import outcome
-from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, stored_inputs
+from zray.protocol import messages, outcome
+from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, nested_inputs, stored_inputs
 from zray.protocol.ids import ObjectId, ProcessId, owner_of, task_number_of
 from zray.protocol.method_names import ParentId
 from zray.protocol.packing import packb
-from zray.refs import ObjectRef
+from zray.protocol.purposes import Purpose
+from zray.refs import ObjectRef, restore
 from zray.session.reference_counter import RefKey
 
 from ..actor_call import ActorCall
@@ -79,6 +82,10 @@ class ReferencePins:
         self._later_returns: dict[int, list[Ref]] = {}
         """The state's references that are not the first result of their call, by that call."""
         self._pinned: dict[ObjectId, Ref] = {}
+        self._nested: dict[ObjectId, Ref] = {}
+        """Those of pin_nested(). They may be pending, so pin() must still protect their values."""
+        self._replicated: set[tuple[ObjectId, bool]] = set()
+        """The replicated objects of the journal, each with whether it had an outcome by then."""
         self._pinned_before: set[ObjectId] = set()
         self._recreated: list[Ref] = []
         self._recreated_ids: list[ObjectId] = []
@@ -95,9 +102,11 @@ class ReferencePins:
         calls = [(each, _own_inputs(each)) for each in members_of(call)]
         lost: dict[ObjectId, BaseException] = {}
         refs: list[Ref] = []
-        if objects := {each: None for _call, inputs in calls for each in inputs}:
-            with self._interactions.suspended():
+        with self._interactions.suspended():
+            if objects := {each: None for _call, inputs in calls for each in inputs}:
                 lost, refs = self._values.find_lost(objects, None)
+            for each, _inputs in calls:
+                refs += self._take_over_nested(each)
         if not (lost or self.refusals):
             return None, refs
         refusals = [self._refusal(each, inputs, lost) for each, inputs in calls]
@@ -106,6 +115,44 @@ class ReferencePins:
         if any(refusals):
             _fail_members(call, refusals)
         return None, refs
+
+    def _take_over_nested(self, call: ActorCall) -> list[Ref]:
+        """Hold the sender's nested objects, or refuse its attempt if one has died with it."""
+        idempotency_key, runtime = call.target.idempotency_key, self._runtime
+        if idempotency_key is None or not (nested := nested_inputs(call.arguments)):
+            return []
+        own = [each for each in nested if owner_of(each) == call.client]
+        refs = self._borrow(own)
+        error: BaseException | None = None
+        if len(refs) < len(own):
+            error = errors.OwnerDiedError("an argument is gone: its owner has ended")
+        elif ref_keys := [ref.key for each, ref in refs.items() if nested[each]]:
+            runtime.waiter.await_keys(ref_keys, None, Purpose.ARGUMENT)
+            for ref_key in filter(runtime.waiter.has_error, ref_keys):
+                found = runtime.objects.error(ref_key, runtime.results[ref_key])
+                if type(found) in (errors.ObjectLostError, errors.OwnerDiedError):
+                    error = found
+        if error is not None:
+            refusal = self._values.make_error(error, "the arguments of the call")
+            self.refusals.setdefault(call.client, {})[idempotency_key.parent] = refusal
+        return [*refs.values()]
+
+    def _borrow(self, objects: list[ObjectId]) -> dict[ObjectId, Ref]:
+        """Return references to those of the objects that may still exist, and fetch no value."""
+        runtime, references = self._runtime, self._references
+        with runtime.lock:
+            known = {each for each in objects if references.is_shared(references.ref_key_of(each))}
+            refs: dict[ObjectId, Ref] = {each: restore(each) for each in sorted(known)}
+        unknown = [each for each in objects if each not in known]
+        replies = runtime.rpc.request(messages.AddRef(unknown, True)) if unknown else ()
+        with runtime.lock:
+            for each, location in replies:
+                if location is not None:
+                    ref_key = references.ref_key_of(each)
+                    if references.ref_granted(ref_key, location)[0] == outcome.REMOTE:
+                        del runtime.results[ref_key]  # The node says that of a pending object too.
+                    refs[each] = ObjectRef(runtime, ref_key)
+        return refs
 
     def _refusal(
         self, call: ActorCall, inputs: dict[ObjectId, bytes], lost: dict[ObjectId, BaseException]
@@ -136,6 +183,15 @@ class ReferencePins:
     def pin_arguments(self, arguments: bytes) -> None:
         """Pin the shared-memory arguments of a logged call."""
         self.pin(stored_inputs(arguments))
+
+    def pin_nested(self, arguments: bytes) -> None:
+        """Pin the nested references of a call that must finish, whose method may drop them."""
+        nested = nested_inputs(arguments)
+        refs = {each: restore(each) for each in nested if each not in self._nested}
+        if refs:
+            self._protect([*refs.values()])
+            self._nested.update(refs)
+            self.nbytes += sum(self._size_of(ref.key) for ref in refs.values())
 
     def pin(self, objects: Iterable[ObjectId]) -> None:
         unpinned = [each for each in objects if each not in self._pinned]
@@ -208,7 +264,7 @@ class ReferencePins:
             end = self._journal.end
             self._archive.write(self._archive.collect(refs, self._archive.written))
             self.nbytes += self._journal.end - end
-            self.replicate([ref.id for ref in refs])
+            self.replicate(refs)
         if any(type(ref.key) is int for ref in refs) and self._runtime.session.outbox.calls:
             self._runtime.sender.flush()  # The node must know every object that the journal names.
 
@@ -217,10 +273,21 @@ class ReferencePins:
             for ref in refs:
                 self._references.share(ref.key)
 
-    def replicate(self, objects: list[ObjectId]) -> None:
-        """Withhold later replies until a second node has these objects, if one has the journal."""
-        if self._output_commit is not None and objects:
-            self._output_commit.require_objects(objects)
+    def replicate(self, refs: Sequence[Ref], *, is_checkpoint: bool = False) -> None:
+        """Wait until a second node has these objects, which the next record needs.
+
+        The node may send any record to the replica as soon as the journal has it.
+        """
+        if self._output_commit is None:
+            return
+        needed = {(ref.id, ref.key in self._runtime.results) for ref in refs}
+        if missing := needed - self._replicated:
+            self._output_commit.await_replicas(sorted(each for each, _has_outcome in missing))
+        if is_checkpoint:
+            self._replicated.clear()
+        self._replicated |= needed
+        if objects := [ref.id for ref in refs]:
+            self._output_commit.require_objects(objects)  # A value may have arrived unnoticed.
             self._journal.append(journal_reader.PINNED_OBJECTS, packb(objects))
 
     def await_replicas(self, passed: list[Any]) -> None:
@@ -256,7 +323,7 @@ class ReferencePins:
         self, state_refs: Sequence[Ref], sent_arguments: dict[ObjectId, list[Ref]]
     ) -> None:
         """Pin the references of a new checkpoint, and release everything else."""
-        earlier = (self._state_refs, self._pinned, self.sent_arguments)
+        earlier = (self._state_refs, self._pinned, self._nested, self.sent_arguments)
         if self._output_commit is not None and any(earlier):
             # A failover starts from the previous checkpoint until the replica has this one.
             self._output_commit.keep_for_replica(earlier)
@@ -266,7 +333,7 @@ class ReferencePins:
             if type(ref.key) is int and task_number_of(ref.key) != ref.key:
                 self._later_returns.setdefault(task_number_of(ref.key), []).append(ref)
         self._pinned_before = {*self._pinned, *(ref.id for ref in state_refs)}
-        self._pinned, self._retained, self.nbytes = {}, {}, 0
+        self._pinned, self._nested, self._retained, self.nbytes = {}, {}, {}, 0
         self.created.clear()
         if self._recreated:
             # The old objects may still exist, and a caller may pass them again.

@@ -292,6 +292,8 @@ class ActorClient:
             ref_args, dependencies = call.ref_args, [*call.ref_args]
             if call.encoded.refs:
                 dependencies += [ref.key for ref in call.encoded.refs]
+                if route.is_journaled:
+                    record = call.with_nested(self._client, record)
         number = self.call_encoded(
             route, method, returns, record, keepalive, retries, deadline, ref_args
         )

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.client.slab import Slab, share_extent
 from zray.errors import SerializationError
-from zray.protocol import knobs
+from zray.protocol import knobs, outcome
 from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, Entry, Position, StoredValues
 from zray.protocol.limits import (
     EAGER_ARGUMENTS_BYTES_MAX,
@@ -138,6 +138,16 @@ class Arguments:
         else:
             values = self._write(encoded, client, slab, slab_bytes_min)
         return _new(ArgumentRecord, (values, entries, nested, name, None))
+
+    def with_nested(self, client: CoreWorker, record: ArgumentRecord) -> ArgumentRecord:
+        """List the nested references in the record of a call, so that a journal can own them."""
+        nested: dict[bytes, bytes | None] = {}
+        for ref in self.encoded.refs:
+            if not (ref.id in client.session.actors.routes or client.actors.has_address(ref)):
+                result = client.results.get(ref.key) if type(ref.key) is int else None
+                is_local = result is not None and result[0] not in (outcome.ERROR, outcome.REMOTE)
+                nested[ref.id] = outcome.REMOTE_OUTCOME if is_local else None
+        return record._replace(nested=nested)
 
     def _write(
         self, encoded: blob.Encoded, client: CoreWorker, slab: Slab | None, slab_bytes_min: int

@@ -56,6 +56,8 @@ class PreparedCall(Timer):
         else:
             encoded = encode_arguments(runtime, args, kwargs)
         self._arguments = encoded.encoded.inband if is_data else encoded.place(runtime)
+        if self.route.is_journaled and not isinstance(self._arguments, bytes):
+            self._arguments = encoded.with_nested(runtime, self._arguments)
         self._keepalive, self._ref_args = encoded.keepalive, encoded.ref_args
 
     def describe(self) -> tuple[Target, bytes, RefArgs, object]:

@@ -57,7 +57,10 @@ class ArgumentRecord(NamedTuple):
     """A blob of ``args``, or of ``[args, kwargs]``, with None at the position of each entry."""
     entries: dict[Position, Entry]
     nested: dict[ObjectId, bytes | None]
-    """The references inside ``values``, each with its value if the submitter waited for it."""
+    """The references inside ``values``, each with its value if the submitter waited for it.
+
+    A call lists them only for a journaled actor. REMOTE_OUTCOME then marks the sender's own objects
+    whose values are on its node. Any other object may be pending."""
     name: str = ""
     """If not empty, a name that replaces the one in the task's spec."""
     deadline: Sequence[Any] | None = None
@@ -103,6 +106,11 @@ def unpack_record(data: bytes) -> ArgumentRecord:
 def stored_inputs(data: bytes) -> dict[ObjectId, bytes]:
     """Return ArgumentRecord.stored() of packed arguments."""
     return {} if not data or data[0] in outcome.VALUES else unpack_record(data).stored()
+
+
+def nested_inputs(data: bytes) -> dict[ObjectId, bytes | None]:
+    """Return ArgumentRecord.nested of packed arguments."""
+    return unpack_record(data).nested if data[:1] == _RECORD else {}
 
 
 def copied_inputs(data: bytes) -> list[ObjectId]:

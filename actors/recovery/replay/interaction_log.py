@@ -104,6 +104,7 @@ class InteractionLog:
     def pin_earlier(self, call: JournaledCall) -> None:
         """Pin the objects that an earlier attempt has read."""
         self._pins.pin_arguments(call.arguments)
+        self._pins.pin_nested(call.arguments)
         for label, result in call.interactions:
             if label == _GET:
                 self._pins.pin(each for each, stored in result.items() if stored == _IN_STORE)
