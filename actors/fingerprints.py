@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from functools import partial
 from threading import get_ident
+from types import FunctionType
 from typing import Any
 
 from xxhash import xxh3_64, xxh3_64_intdigest
@@ -23,6 +24,7 @@ from zray.protocol.ids import is_external_process, owner_of, task_number_of
 from zray.refs import ObjectRef
 from zray.serialization import blob
 from zray.serialization.content_hash import ContentHasher, Hole, hash_of_atoms
+from zray.serialization.contents import form_of
 from zray.session.reference_counter import RefKey
 
 from . import current_task
@@ -126,6 +128,8 @@ class Fingerprints:
             inputs: list[RefKey] = []
             is_encoded = args and isinstance(args[0], Arguments)
             values = args[0].plain if is_encoded else (args, kwargs) if kwargs else args
+            if type(callee) is FunctionType:  # It usually reduces to its name.
+                callee = form_of(FunctionType, False)(callee)
             checksum = extended(self._hash(callee, inputs), self._hash(values, inputs))
             origins.add(number, Origin(checksum, inputs, may_differ=True))
             for key in inputs:

@@ -15,6 +15,7 @@ Journals store these hashes, so the constants here are part of their format.
 from __future__ import annotations
 
 import marshal
+import struct
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
@@ -152,9 +153,12 @@ class ContentHasher:
 
     def _of_set(self, members: Collection[Any]) -> Any:
         """Return a multiset hash of plain members, and any others in their canonical order."""
+        if len(members) > _LONG_SET:
+            with suppress(struct.error, TypeError):
+                return _of_integers(members)
         kinds = {*map(type, members)}
         if kinds == _INT:
-            return _of_integers(members)
+            return _digest(_dumps(sorted(members), _MARSHAL))
         try:
             if kinds == _STR:
                 return sum(map(_digest, map(str.encode, members), repeat(1)))
@@ -218,12 +222,15 @@ class ContentHasher:
 
 
 def _of_integers(members: Collection[int]) -> int:
-    if len(members) > _LONG_SET:
-        import numpy as np
+    """Return the sum of their SplitMix64 hashes. Raises struct.error for other members."""
+    packed = struct.Struct(f"<{len(members)}q").pack(*members)
+    import numpy as np
 
-        with suppress(OverflowError):
-            return _digest(np.sort(np.fromiter(members, "<i8", len(members))).data)
-    return _digest(_dumps(sorted(members), _MARSHAL))
+    mixed = np.frombuffer(packed, "<u8") + np.uint64(0x9E3779B97F4A7C15)
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
+        mixed ^= mixed >> np.uint64(shift)
+        mixed *= np.uint64(factor)
+    return int(mixed.sum())
 
 
 def _try_forms(value: Any, form: Form) -> Any:

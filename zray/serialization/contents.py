@@ -15,6 +15,7 @@ from enum import Enum
 from functools import cached_property, lru_cache, partial
 from io import TextIOWrapper
 from operator import attrgetter, methodcaller
+from struct import calcsize
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -32,6 +33,12 @@ Form = Callable[[Any], Any]
 _DENSE = frozenset("?bhilqnpBHILQNPefdFDSU")
 """The codes of the dtypes that export a buffer, and have no padding."""
 _PICKLE_HOOKS = ("__reduce_ex__", "__reduce__", "__getstate__", "__getnewargs__", "__slots__")
+_OFFSET_CODES = {
+    "StringArray": "i",
+    "BinaryArray": "i",
+    "LargeStringArray": "q",
+    "LargeBinaryArray": "q",
+}
 _WIDE = 16
 """A frame with more columns is read by dtype, because pandas is slow to return one column."""
 _reduce = methodcaller("__reduce_ex__", 5)
@@ -83,7 +90,7 @@ def _class(module: str, name: str) -> Any:
 
 def _ignored_attributes(kind: Any, is_strict: bool) -> set[str]:
     """Return the fields that == ignores, and the cached properties of dataclasses and libraries."""
-    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) and not is_strict else ()
+    fields = () if is_strict else getattr(kind, "__dataclass_fields__", {}).values()
     return {each.name for each in fields if not each.compare} | {
         name
         for base in kind.__mro__
@@ -105,7 +112,7 @@ def _of_reduction(reduce: Form, ignored: set[str], value: Any) -> Any:
         state = _without(ignored, state)
     if pairs is not None:
         pairs = dict(pairs) if isinstance(value, dict) else [*pairs]
-    return None if make is type(value) else make, state, items and [*items], pairs, *arguments
+    return None if make is type(value) else make, state, [*(items or ())] or None, pairs, *arguments
 
 
 def _of_snapshot(snapshot: blob.EncodedSnapshot) -> Any:
@@ -203,17 +210,20 @@ def _of_arrow_array(array: Any) -> Any:
         array = array.chunk(0) if array.num_chunks == 1 else array.combine_chunks()
     if array.null_count:  # The memory under a null is not initialized.
         nulls, array = array.is_null(), array.drop_null()
-    return str(kind), nulls, _arrow_elements(arrow, array) if len(array) else None
+    elements = _arrow_elements(arrow, array) if len(array) else None
+    if nulls is None and type(elements) is int:  # An atom spares the walk a level.
+        return f"{kind} {elements}"
+    return str(kind), nulls, elements
 
 
 def _arrow_elements(arrow: Any, array: Any) -> Any:
     start, stop = array.offset, array.offset + len(array)
-    is_large = isinstance(array, arrow.LargeStringArray | arrow.LargeBinaryArray)
-    if is_large or isinstance(array, arrow.StringArray | arrow.BinaryArray):
+    if code := _OFFSET_CODES.get(type(array).__name__):
         _validity, offsets, data = array.buffers()
-        ends = sys.modules["numpy"].frombuffer(offsets, "i8" if is_large else "i4", stop + 1)
-        text = memoryview(data or b"")[ends[start] : ends[stop]]
-        return xxh3_64_intdigest(text, xxh3_64_intdigest(ends[start:] - ends[start]))
+        ends = memoryview(offsets)[: (stop + 1) * calcsize(code)].cast(code)[start:]
+        text = memoryview(data or b"")[ends[0] : ends[-1]]
+        rebased = sys.modules["numpy"].asarray(ends) - ends[0] if ends[0] else ends
+        return xxh3_64_intdigest(text, xxh3_64_intdigest(rebased))
     if isinstance(array, arrow.NumericArray | arrow.FixedSizeBinaryArray):
         width = array.type.byte_width
         return xxh3_64_intdigest(memoryview(array.buffers()[1])[start * width : stop * width])
@@ -242,7 +252,7 @@ def _of_frame(frame: Any) -> Any:
                 columns.append(_of_column(frame.iloc[:, at]))
         for each in by_dtype.values():
             columns.append((each, _of_array(frame.take(each, axis=1).to_numpy().T)))
-    return _of_index(frame.columns), _of_index(frame.index), frame.attrs or None, *columns
+    return *_of_index(frame.columns), *_of_index(frame.index), frame.attrs or None, *columns
 
 
 def _of_series(series: Any) -> Any:
@@ -251,7 +261,7 @@ def _of_series(series: Any) -> Any:
 
 def _of_index(index: Any) -> Any:
     if index.nlevels > 1:
-        return [*map(index.get_level_values, range(index.nlevels))]
+        return None, [*map(index.get_level_values, range(index.nlevels))]
     if isinstance(index, _class("pandas", "RangeIndex")):  # It would cache its values.
         return index.name, _of_array(
             sys.modules["numpy"].arange(index.start, index.stop, index.step)
@@ -260,7 +270,7 @@ def _of_index(index: Any) -> Any:
 
 
 def _of_column(column: Any) -> Any:
-    if isinstance(column.dtype, _class("numpy", "dtype")):
+    if isinstance(column.dtype, sys.modules["numpy"].dtype):
         return _of_array(column.values)
     return _of_extension_array(column.array)
 
@@ -286,7 +296,7 @@ _STANDARD_FORMS: tuple[tuple[Any, Form], ...] = (
     (CodeType, attrgetter("co_code", "co_names", "co_consts")),
     (ModuleType, attrgetter("__name__")),
     (pickle.PickleBuffer, lambda buffer: xxh3_64_intdigest(buffer.raw())),
-    (set | frozenset, lambda members: ({*members}, getattr(members, "__dict__", None))),
+    ((set, frozenset), lambda members: ({*members}, getattr(members, "__dict__", None))),
     (ZrayError, lambda error: getattr(error, "cause", None)),  # The rest names processes.
     (TextIOWrapper, lambda _file: None),  # cloudpickle would read the file.
 )
