@@ -146,6 +146,7 @@ class WorkerLoop(Worker):
 
     def on_submitted(self, number: int) -> None:
         current_task.record_child(self.runtime, number)
+        self.idempotent_calls.on_submitted()
 
     def call_journaled(self, *call: Any) -> int:
         return self.idempotent_calls.call(*call)

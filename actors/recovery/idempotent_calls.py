@@ -14,6 +14,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from zray import errors
@@ -40,6 +41,7 @@ from zray.session.routes import ActorRoute, persistent, sending_key
 
 from .. import current_task
 from ..execution_context import ExecutionContext
+from ..origins import running_origins
 from .idempotency_keys import MATCHING_VERSION, IdempotencyKeys, lane_at, lane_of
 
 _READY = "__ray_ready__"
@@ -69,6 +71,8 @@ class IdempotentCalls:
         """The prefix of that task's method fields, by actor and method."""
         self._attempt = b""
         """The id of that task's attempt, or b"" if the cluster version allows no tags."""
+        self._checked: object = None
+        """The task and the number of routes for which on_submitted() has last searched those."""
         self._asked: set[ProcessId] = set()
         """The submitters that have not answered the latest requests for receipts."""
 
@@ -109,7 +113,7 @@ class IdempotentCalls:
             prefix = self._prefixes.get((route.identity, method))
             if prefix is not None:
                 generator, actor = self.idempotency_keys, route.identity
-                tag = self._tag_of(returns, args, kwargs)
+                tag = self._tag_of(route, method, returns, args, kwargs)
                 with self._lock:
                     position = generator.next_position(actor)
                 field = complete_prefix(prefix, position, tag)
@@ -148,7 +152,7 @@ class IdempotentCalls:
                 placed = IdempotencyKey(parent, position, placed.finished)
                 retries = persistent(retries) if route.address else retries
             else:
-                placed.tag = self._tag_of(returns, args, kwargs)
+                placed.tag = self._tag_of(route, method, returns, args, kwargs)
             number = call(
                 route,
                 with_idempotency_key(method, placed),
@@ -165,23 +169,43 @@ class IdempotentCalls:
         self._on_sent(route, method, parent, lane_at(idempotency_key.position), number)
         return number
 
-    def _tag_of(self, returns: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+    def on_submitted(self) -> None:
+        """Record the origins of a task's references if it may pass them to a journaled actor."""
+        work, routes = self._context.queue.running, self._runtime.session.actors.routes
+        if work is None or not routes or work.task_class.runs_once:
+            return
+        execution = current_task.main
+        state = execution, execution and execution.current_number(), len(routes)
+        if state != self._checked:
+            self._checked = state
+            has_journaled = any(each.is_journaled for each in [*routes.values()])
+            if has_journaled and version.in_use() >= MATCHING_VERSION:
+                self._context.fingerprints.begin()
+
+    def _tag_of(
+        self,
+        route: ActorRoute,
+        method: MethodField,
+        returns: int,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> bytes:
         """Return the TAG of a call of the running task."""
         if not self._attempt:
             return b""
         if args and isinstance(args[0], Arguments):
             args, kwargs = _given_for(args[0])
-        values = (
-            (returns, *args, *kwargs.values(), (*kwargs,)) if kwargs else (returns, *args, None)
-        )
+        of = self._context.fingerprints.of
+        values = (returns, len(args), *args)  # A flat tuple is the quickest to hash.
+        if kwargs:
+            values += tuple(chain.from_iterable(sorted(kwargs.items())))
         if has_refs := ObjectRef in map(type, values):
-            values = tuple(... if type(each) is ObjectRef else each for each in values)
-        try:
-            fingerprint = self._context.fingerprints.of(values)
-        except Exception:
-            # The submission explains why a value cannot be pickled. If it succeeds after all, the
-            # call matches none of another attempt.
-            fingerprint = self._context.fingerprints.of(self._attempt)
+            fingerprint = of(tuple(... if type(each) is ObjectRef else each for each in values))
+        else:
+            fingerprint = of(values)
+            # The origin of the reply needs no second pass over the arguments.
+            origin = of((route.identity, method, fingerprint))
+            running_origins().journaled_calls[threading.get_ident()] = origin
         return TAG.pack(self._attempt, fingerprint, has_refs)
 
     def _on_sent(

@@ -47,6 +47,9 @@ class Ledger:
     def pass_on(self, item, other):
         zray.get(other.book.remote(item))
 
+    def pass_on_too(self, item, other):
+        self.pass_on(item, other)
+
     def push(self, gradient):
         self.rows.append(len(gradient))
 
@@ -99,6 +102,8 @@ FORMS = {
     "frame": frame,
     "result": lambda item: identity.remote(item),
     "stored result": lambda item: identity.remote(item * 300_000),
+    "nested put": lambda item: [zray.put(item)],
+    "nested result": lambda item: [identity.remote(item)],
 }
 
 
@@ -147,6 +152,40 @@ def test_claims_and_nested_calls_outlast_restarts_of_the_receiver(node, tmp_path
 
     retried(tmp_path, work, "ab!", "c!ad!b!a")
     assert zray.get(other.all.remote()) == [*"aabcd"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_new_call_at_a_taken_position_makes_its_own_nested_calls(node, tmp_path, kind):
+    ledger, other = create(kind), create("state")
+
+    def work(is_first):
+        if not is_first:
+            zray.get(ledger.pass_on_too.remote("b", other))
+        zray.get(ledger.pass_on.remote("a", other))
+        zray.get(crash.remote(ledger))  # The other actor now keeps the entry of the nested call.
+
+    retried(tmp_path, work, True, False)
+    assert zray.get(other.all.remote()) == [*"ab"]
+
+
+def test_keyword_arguments_count_in_any_order(node, tmp_path):
+    ledger, other = create("state"), create("state")
+
+    def work(calls):
+        zray.get([ledger.pass_on.remote(**each) for each in calls])
+
+    second = [{"other": other, "item": each} for each in "ba"]
+    retried(tmp_path, work, [{"item": "a", "other": other}], second)
+    assert zray.get(other.all.remote()) == [*"ab"]
+
+
+def test_references_to_replies_count_by_their_calls(node, tmp_path):
+    ledger, other = create("state"), create("state")
+
+    def work(items):
+        return [zray.get(ledger.echo.remote([other.echo.remote(each)])) for each in items]
+
+    assert retried(tmp_path, work, "ab", "ba") == [*"ba"]
 
 
 @pytest.mark.parametrize("kind", KINDS)

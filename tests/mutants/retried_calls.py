@@ -31,7 +31,7 @@ RETRIED_CALLS = (
         "actors/recovery/deduplication.py",
         "if call.method is running.method:",
         "if False:",
-        "tests/cluster/test_retried_calls.py -k outlast_restarts",
+        "tests/cluster/test_retried_calls.py -k taken_position",
     ),
     Fault(
         "retry: equal replies are kept apart",
