@@ -14,6 +14,7 @@ import itertools
 import logging
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from zray.protocol import version
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _POLL_S = 0.05
+_WATERMARKS_S = 1.0
+"""The time for which a stop waits for the GCS to record the progress of the journals."""
 _HOLD_S = 5.0
 """A worker serves again if it gets no QUIESCE for this time."""
 
@@ -52,6 +55,7 @@ class PlannedStops:
         self._moves: dict[ProcessId, _Move] = {}
         self._own: Quiescence | None = None
         self._stop_reason = ""
+        self._is_stop_due = False
         self._timer = -1
         self.last_move_at = -math.inf
         """The last time at which any node has polled a worker of this node for a move."""
@@ -153,15 +157,24 @@ class PlannedStops:
         return workers
 
     def _stop_node_if_due(self) -> None:
-        if (own := self._own) is None or self._loop.stopping is not None:
+        if (own := self._own) is None or self._is_stop_due or self._loop.stopping is not None:
             return
         is_late = self._loop.now >= own.deadline
         if self._stop_reason and (is_late or own.is_quiescent):
             if own.workers_ahead:
                 _log.warning(f"this node stops with calls in {len(own.workers_ahead)} workers")
-            self._loop.stop(self._stop_reason, is_requested=True)
+            self._is_stop_due = True
+            self._loop.spawn(self._stop_after_watermarks())
         elif is_late:
             self._own = None  # Unless the drain stops the node now, the holds expire.
+
+    async def _stop_after_watermarks(self) -> None:
+        stop = partial(self._loop.stop, self._stop_reason, is_requested=True)
+        timer = self._loop.call_at(self._loop.now + _WATERMARKS_S, stop)
+        if (claims := self._node.revival.claims) is not None:
+            await claims.stale_copies.raise_watermarks()
+        self._loop.cancel(timer)
+        stop()
 
     # -- polling ---------------------------------------------------------------------------------
 

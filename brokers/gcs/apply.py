@@ -16,7 +16,7 @@ from zray.errors import GcsError
 from zray.protocol import knobs
 from zray.protocol.code_ids import code_hash
 from zray.protocol.codec import name_of, too_new_text
-from zray.protocol.journal_records import JournalRecord
+from zray.protocol.journal_records import LIVE, JournalRecord
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.replicas import public_name, replica_namespace
 
@@ -250,6 +250,8 @@ def _journal_update(state: State, command: commands.JournalUpdate, _now: float) 
         raise GcsError(f"the record of a journal cannot be read: {error}") from None
     if record is None or record.actor != command.actor_id:
         return False, []
+    if record.state != LIVE and "watermark" in command.changes:
+        return True, []  # A new revision would fail a claim or a deletion that is under way.
     updated = record.updated(command.changes)
     return True, [Put("cluster", key, updated.pack()) if updated else Delete("cluster", key)]
 

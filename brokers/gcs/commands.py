@@ -638,6 +638,7 @@ class _JournalChanges(_Map):
     holders: Annotated[Sequence[tuple[str, bytes, str]], Meta(max_length=CHANGES_MAX)] = ()
     class_id: bytes = b""
     details: dict[str, Any] | UnsetType = UNSET
+    watermark: Annotated[int, Meta(ge=0)] = 0
 
     def __post_init__(self) -> None:
         if self.details is not UNSET:

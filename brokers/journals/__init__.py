@@ -13,6 +13,7 @@ Files (P = pure state machine, S = does I/O):
     in_sync_sets.py         P  holds replies back until the catalog lists the copies that have them
     journal_catalog.py      S  the records of those actors, in the GCS or on a standalone node
     journal_claims.py       S  starts a new actor on the journal of an earlier one
+    stale_copies.py         S  detects the copies that come from an old disk snapshot
     journaled_names.py      S  creations, lookups and deletions of names that have a journal
     backup_cut.py           P  makes a backup a consistent cut of all durable actors
     backup_marks.py         S  holds this node's output for a backup, and marks its journals

@@ -4,7 +4,8 @@ A claim has these steps, and gives the name up again if one fails:
 
 1. Register the name. The GCS frees a name only after its last holder has certainly stopped, so this
    is the fence against two live copies.
-2. On a node of the in-sync set, repair the journal and link it to the new actor's id.
+2. On a node of the in-sync set, repair the journal and link it to the new actor's id, unless the
+   copy is stale (stale_copies.py).
 3. Replace the catalog record, unless it has changed since it was read. This is the commit point.
 4. Create the actor. The journal keeps its old name until the catalog shows that as obsolete.
 """
@@ -31,6 +32,7 @@ from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE
 from .disk_jobs import DiskJobs
 from .journal_catalog import Snapshot
 from .revival_policy import may_lack_journal
+from .stale_copies import StaleCopies
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -58,11 +60,13 @@ class JournalClaims:
     def __init__(self, node: Node, store: JournalStore) -> None:
         self._node, self._store = node, store
         self.repairs = DiskJobs(node.loop)
+        self.stale_copies = StaleCopies(node, store, self.repairs)
         self.busy: set[bytes] = set()
         """The keys with a claim in progress on this node."""
 
     def join(self, cluster: Cluster) -> None:
         cluster.members.on_request(peer_messages.LinkJournal, self._on_link_request)
+        self.stale_copies.join(cluster)
 
     async def claim(self, claim: Claim) -> JournalRecord | None:
         """Run steps 1 to 3. Return the new record, or None if another actor was faster."""
@@ -96,6 +100,8 @@ class JournalClaims:
             self._give_up(record.actor)
             text = f"the journal of {record.label} cannot be used: {problem}"
             raise errors.DurabilityError(text, reason=problem)
+        if previous and previous.actor == record.previous and self.stale_copies.is_enabled:
+            record = self._with_ancestry(record, previous)
         try:
             if await self._node.revival.catalog.swap(record.key, claim.seen, record):
                 return record
@@ -104,6 +110,14 @@ class JournalClaims:
             raise
         self._give_up(record.actor)
         return None
+
+    def _with_ancestry(self, record: JournalRecord, previous: JournalRecord) -> JournalRecord:
+        """Add the fields by which an absent holder can tell that its copy was the later one."""
+        calls = 0
+        with contextlib.suppress(OSError, DamagedFileError):  # Another node may have the link.
+            calls = self._store.synced_calls(record.actor)
+        resumed_at = calls if calls >= previous.watermark else 0  # A salvage gives calls up.
+        return record._replace(root=previous.root or previous.actor, resumed_at=resumed_at)
 
     def _give_up(self, actor: ActorId, *, may_be_committed: bool = False) -> None:
         self._node.local_tables.actor_died(actor)
@@ -132,6 +146,15 @@ class JournalClaims:
             await self.repairs.run(
                 partial(store.repair, record.previous, is_durable=record.is_durable)
             )
+            if self.stale_copies.is_enabled and record.previous != record.actor:
+                previous = (await self._node.revival.catalog.read(record.key)).record
+                is_listed = previous is not None and previous.actor == record.previous
+                if (
+                    previous
+                    and is_listed
+                    and (why := await self.stale_copies.why_refused(previous))
+                ):
+                    return why
             store.retain(manifest)  # Otherwise the collector would delete the new link.
             await self.repairs.run(partial(store.link, manifest))
         except FileNotFoundError:

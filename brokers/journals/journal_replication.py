@@ -176,6 +176,11 @@ class JournalReplication:
             nodes[actor] = node if is_current or node is None else b""
         return nodes
 
+    def released_calls(self, actor: ActorId) -> int:
+        """Return the number of calls that all copies have, or 0 without the primary copy."""
+        done, _begun = self._replicas[actor].progress if actor in self._replicas else (0, 0)
+        return done
+
     def on_journaled(self, worker: ProcessId, actor: ActorId) -> None:
         """Handle JOURNALED: replicate the new part of a journal."""
         if (replica := self._replicas.get(actor)) is None:

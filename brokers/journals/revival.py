@@ -48,7 +48,7 @@ from . import revival_policy as policy
 from .in_sync_sets import InSyncSets
 from .journal_catalog import Catalog, GcsCatalog, LocalCatalog, Snapshot
 from .journal_claims import Claim, JournalClaims
-from .revival_texts import delete_advice, why_away, why_foreign
+from .revival_texts import delete_advice, why_ahead, why_away, why_foreign
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -332,8 +332,25 @@ class Revival:
             key = copy.record.key
             if policy.is_obsolete(copy, catalog.catalog_id, catalog.records.get(key)):
                 self._node.loop.spawn(self._remove_obsolete(store, key))
+            elif self._is_ahead(copy):
+                self._node.loop.spawn(self._restore_record(copy))
             elif copy.catalog_id != catalog.catalog_id and self.can_adopt(key):
                 self._revive_when_due(store, key)
+
+    def _is_ahead(self, copy: Manifest) -> bool:
+        record = self.catalog.records.get(copy.record.key)
+        is_own = copy.catalog_id == self.catalog.catalog_id
+        return is_own and record is not None and policy.is_ahead(copy, record)
+
+    async def _restore_record(self, copy: Manifest) -> None:
+        """Repair a catalog from an old disk snapshot, unless an actor runs on the old state."""
+        own, seen = copy.record, await self._read(copy.record.key)
+        if seen is None or (record := seen.record) is None or not policy.is_ahead(copy, record):
+            return
+        if own.generation > record.generation and (record.state == ENDED or self.is_away(record)):
+            later = own._replace(state=ENDED if own.state == ENDED else LOST)
+            with contextlib.suppress(errors.GcsError):  # The next tick tries again.
+                await self.catalog.swap(own.key, seen, later)
 
     def _refresh_manifest(self, store: JournalStore, record: JournalRecord) -> None:
         manifest = Manifest(self.catalog.catalog_id, record)
@@ -464,12 +481,18 @@ class Revival:
         node, record = self._node, seen.record
         if record is not None and record.state == LIVE and not self.is_away(record):
             return
+        assert self.claims is not None
+        if record is not None and self.claims.stale_copies.awaits_holders(record):
+            return
         attempts.next_at = node.loop.now + min(_RETRY_S * 2**attempts.count, _RETRY_MAX_S)
         attempts.count = min(attempts.count + 1, 16)
         source = self._source_of(store, key, record)
         if source is None:
             if record and record.state != ENDED and policy.is_usable(record, store.holder):
                 await self._on_journal_missing(store, attempts, seen, record)
+            return
+        if source is record and await self._yields(source):
+            attempts.problem = ""
             return
         holders = source.holders if source is record else (store.holder,)
         python = other_python_of(source.job.get("path", ())) if source.state != ENDED else ""
@@ -488,11 +511,22 @@ class Revival:
         details = {**source.job, "job": job.hex(), IS_REVIVED: True}
         fields = (object_id(job, 1), source.class_id, *revived, details)
         claim = Claim(seen, policy.next_record(source, *fields, holder=store.holder), node.node_id)
-        assert self.claims is not None
         claimed = await self.claims.claim(claim)
         attempts.problem = ""
         if claimed is not None:
             self._create_actor(store, attempts, claimed)
+
+    async def _yields(self, record: JournalRecord) -> bool:
+        """Return whether another node has a longer copy, from which it will revive the actor."""
+        assert self.claims is not None
+        self._reading.add(record.key)
+        try:
+            is_shorter = await self.claims.stale_copies.has_longer_copy(record)
+        except errors.ClusterError:
+            return True  # The next attempt knows whether that node is gone.
+        finally:
+            self._reading.discard(record.key)
+        return is_shorter or record.key in self.claims.busy
 
     async def _class_of(self, store: JournalStore, record: JournalRecord) -> bytes | None:
         code = store.read_code(record.actor).get(record.class_id)
@@ -548,6 +582,9 @@ class Revival:
                 yield why_foreign(copy.record)
             elif problem := self.problem_of(copy.record.key):
                 yield f"{copy.record.label} cannot be revived here: {problem}"
+        for actor, copy in store.manifests.items():
+            if self._is_ahead(copy) and not self.is_away(self.catalog.records[copy.record.key]):
+                yield why_ahead(copy.record, store.path(actor))
         is_leader = cluster is None or cluster.gcs.leader_tracker.is_leader_local
         away = [record for record in self.catalog.records.values() if self.is_away(record)]
         present = self.present() if away else {}

@@ -91,10 +91,21 @@ def on_creation(record: JournalRecord | None, spec: ActorSpec, present: Present)
     return Creation.REFUSE if is_revivable(spec) else Creation.FRESH
 
 
+def is_ahead(copy: Manifest, record: JournalRecord) -> bool:
+    """Return whether a copy has committed progress that the catalog has lost in a rollback."""
+    own = copy.record
+    if own.actor == record.previous:
+        return own.watermark > record.resumed_at > 0
+    is_same_journal = own.root == (record.root or record.actor)
+    return is_same_journal and own.actor != record.actor and own.generation >= record.generation
+
+
 def is_obsolete(copy: Manifest, catalog_id: str, record: JournalRecord | None) -> bool:
     """Return whether the catalog has deleted a copy's state, or given it to a later actor."""
     if record is None:
         return copy.catalog_id == catalog_id
+    if is_ahead(copy, record):
+        return False
     if copy.record.actor in (record.actor, record.previous):
         return copy.record.actor != record.actor
     is_uncommitted_claim = copy.record.previous == record.actor

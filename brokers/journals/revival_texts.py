@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zray.protocol.journal_records import ENDED, JournalRecord
+from zray.protocol.journal_records import ENDED, Holder, JournalRecord
 
 from .revival_policy import Present, absent_holders, usable_nodes
 
@@ -38,4 +38,22 @@ def why_foreign(record: JournalRecord) -> str:
         f"{record.label} has a journal on this node that may be stale, because it belongs to"
         " another cluster, or to this one before its GCS was replaced: start the node in that"
         f" cluster, or else {delete_advice(record)}"
+    )
+
+
+def why_stale(record: JournalRecord, calls: int, salvage_advice: str, holder: Holder) -> str:
+    salvage = f"To go on from this copy, {salvage_advice}. "
+    return (
+        f"the copy in {holder.location} has {calls} of at least {record.watermark} calls, so it"
+        " comes from an old disk snapshot. Start a node in a directory with the current copy."
+        f" {salvage if record.is_durable else ''}Otherwise {delete_advice(record)}"
+    )
+
+
+def why_ahead(record: JournalRecord, path: str) -> str:
+    return (
+        f"{record.label} has gone on from an old disk snapshot while this node was away, and {path}"
+        " has calls that it lacks. Save that file. To go back to it, zray.kill() the actor, copy"
+        " a salvage of it (`zray-node state --salvage`) over the actor's journals, and create the"
+        " actor again"
     )

@@ -101,3 +101,38 @@ def test_the_reply_arrives_and_a_crash_keeps_its_call(kind, cls, how, tmp_path):
         assert zray.get(first.place.remote("draw")) == count + 2 + (first is second)
     _pid, draws = zray.get(first.read.remote())
     assert len({*draws}) == len(draws)
+
+
+class Relay:
+    def __init__(self, _key=None):
+        self.count = 0
+
+    def add(self, sink=None, pause_s=0.0):
+        self.count += 1
+        if sink is not None:
+            self.kept = zray.put([zray.put(self.count)])
+            sink.add.remote()
+        if pause_s:
+            time.sleep(pause_s)
+        return self.count
+
+    def read(self, sink):
+        return os.getpid(), zray.get(sink.add.remote())
+
+
+@pytest.mark.parametrize("kind", ["single", "shared", "durable", "keys", "durable keys"])
+def test_calls_that_end_while_the_watchdog_commits_run_once(kind, tmp_path):
+    @zray.remote(num_cpus=0)
+    def send(relay, sink, seed):
+        rng, (pid, _count) = random.Random(seed), zray.get(relay.read.remote(sink))
+        pauses = [rng.uniform(0.015, 0.045) * (n % 100 == 99) for n in range(1000)]
+        refs = [relay.add.remote(None if n % 45 else sink, s) for n, s in enumerate(pauses)]
+        zray.get(refs[rng.randrange(198, 900, 100)])
+        os.kill(pid, 9)
+        return zray.get(refs)
+
+    relay, _other = create(kind, Relay, tmp_path)
+    sink = zray.remote(recovery="state", num_cpus=0)(Relay).remote()
+    counts = [each for seed in range(4) for each in zray.get(send.remote(relay, sink, seed))]
+    assert counts == [*range(1, 4001)]
+    assert zray.get(relay.read.remote(sink))[1] == 4 * 24 + 1

@@ -119,7 +119,9 @@ def salvage(source: StoredDirectory, target: str, last_checkpoint: list[str]) ->
         partial = tempfile.mkdtemp(".new", f"{os.path.basename(target)}.", parent)
         for actor in actors:
             drops_calls = any(_is_named(actor, name) for name in last_checkpoint)
-            report.actors.append(_salvage_actor(actor, partial, drops_calls=drops_calls))
+            report.actors.append(
+                _salvage_actor(actor, partial, drops_calls=drops_calls, is_on_node=source.is_node)
+            )
         if not source.is_node:
             _write_manifest(source, partial)
         sync_directory(partial)
@@ -163,7 +165,9 @@ def _write_manifest(source: StoredDirectory, target: str) -> None:
 # -- Journals ------------------------------------------------------------------------------------
 
 
-def _salvage_actor(actor: StoredActor, directory: str, *, drops_calls: bool) -> SalvagedActor:
+def _salvage_actor(
+    actor: StoredActor, directory: str, *, drops_calls: bool, is_on_node: bool
+) -> SalvagedActor:
     file_name = os.path.basename(actor.path)
     result = SalvagedActor(actor.name, actor.entry.namespace, file_name, actor.problems)
     seal = actor.intact.seal if actor.intact else _newest_seal(actor)
@@ -199,7 +203,7 @@ def _salvage_actor(actor: StoredActor, directory: str, *, drops_calls: bool) -> 
     with closing(DurableJournal(path, lambda: None)) as journal:
         for kind, data in records:
             journal.append_parts(kind, [data])
-        if result.lost:
+        if result.lost or is_on_node:  # With this record, the cluster accepts a stale journal.
             known = contents.fencing.token if contents.fencing else 0
             journal.append(journal_reader.FENCING, packb(journal_reader.Fencing.after_loss(known)))
         journal.cells[DONE] = result.calls

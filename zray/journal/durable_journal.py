@@ -294,6 +294,14 @@ def is_from_this_boot(path: str) -> bool:
         return file.read(PAGE_BYTES)[_BOOT_BYTES] == boot_id() != b""
 
 
+def read_synced_calls(path: str) -> int:
+    """Return the calls of a primary copy's last completed sync. Its worker may be writing."""
+    with open(path, "rb", buffering=0) as file:
+        page = file.read(PAGE_BYTES).ljust(PAGE_BYTES, b"\0")
+    last = memoryview(page).cast("Q")[_SYNCED_COMMIT]
+    return max((seal.cells[DONE] for seal in read_seals(page) if seal.sequence <= last), default=0)
+
+
 def read_stamp(path: str) -> Stamp:
     """Return a journal's stamp, which is empty if it has none. Raises DamagedJournalError."""
     try:

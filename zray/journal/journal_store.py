@@ -22,18 +22,21 @@ from zray.protocol.ids import ActorId
 from zray.protocol.journal_records import Holder, JournalRecord, Manifest
 from zray.protocol.packing import packb, unpackb
 
+from .cells import DONE
 from .durable_files import check_database
-from .durable_journal import DurableJournal, boot_id, verify_journal
+from .durable_journal import DurableJournal, boot_id, read_synced_calls, verify_journal
 from .journal import (
     DATABASE_SUFFIX,
     MANIFEST_SUFFIX,
     journal_exists,
     journal_path,
+    read_journal,
     remove_journal,
     staged_database_path,
 )
 from .journal_copy import recover_staged_database, verify_files
-from .journal_files import is_open
+from .journal_files import is_durable, is_open, read_progress
+from .journal_reader import FENCING, Fencing
 
 _EXIT_WAIT_S = 3.0
 """A worker that was just killed may need a moment to exit."""
@@ -103,6 +106,22 @@ class JournalStore:
 
     def has_journal(self, actor: ActorId) -> bool:
         return journal_exists(self.path(actor))
+
+    def synced_calls(self, actor: ActorId) -> int:
+        """Return a number of calls that a journal keeps for as long as it is usable."""
+        path = self.path(actor)
+        return read_synced_calls(path) if is_durable(path) else read_progress(path)[0]
+
+    def intact_calls(self, actor: ActorId) -> int:
+        """Verify a journal, and return the number of calls that repair() keeps (any thread)."""
+        path = self.path(actor)
+        verify_files(path)
+        return verify_journal(path).seal.cells[DONE] if is_durable(path) else read_progress(path)[0]
+
+    def is_salvaged(self, actor: ActorId) -> bool:
+        """Return whether a salvage or a restore has written a journal, and no actor has since."""
+        rows = [unpackb(data) for _kind, data in read_journal(self.path(actor), kind=FENCING)]
+        return bool(rows) and not Fencing(*rows[-1]).actor
 
     def is_retained(self, actor: ActorId) -> bool:
         return actor in self.manifests or self.path(actor) + MANIFEST_SUFFIX in self.unreadable

@@ -12,6 +12,8 @@ from .packing import packb, unpackb
 from .specs import ActorSpec, Lifecycle, decode_actor, encode_actor
 
 VERSION = 1
+WITNESS_VERSION = 2
+"""The format of a record with any of its last three fields. It needs cluster version 6."""
 CATALOG_PREFIX = b"journal"
 RECORD_PREFIX = CATALOG_PREFIX + b"\0"
 CATALOG_ID_KEY = CATALOG_PREFIX + b"-catalog"
@@ -73,6 +75,12 @@ class JournalRecord(NamedTuple):
     lifecycle: Lifecycle
     job: dict[str, Any]
     """The details of the actor's job, such as its import path."""
+    watermark: int = 0
+    """A number of calls that every holder has stored. A copy with fewer is stale."""
+    root: ActorId = b""
+    """The earliest known actor of this journal. Only a committed claim sets it."""
+    resumed_at: int = 0
+    """The number of calls in the copy that this actor has taken over, or 0 if that is unknown."""
 
     @property
     def key(self) -> bytes:
@@ -87,24 +95,27 @@ class JournalRecord(NamedTuple):
         return f"actor {self.spec.name!r} in namespace {self.spec.namespace!r}"
 
     def pack(self) -> bytes:
-        return packb([VERSION, *self[:6], encode_actor(self.spec, self.lifecycle), self.job])
+        fields = [*self[:6], encode_actor(self.spec, self.lifecycle), self.job]
+        added = self.watermark, self.root, self.resumed_at
+        return packb([WITNESS_VERSION, *fields, *added] if any(added) else [VERSION, *fields])
 
     @classmethod
     def unpack(cls, packed: bytes) -> Self:
         """Parse a record. Raises ValueError or TypeError if it is malformed or too new."""
         version, *fields = unpackb(packed)
-        if version != VERSION:
-            raise ValueError(f"it has format {version}, and this release reads format {VERSION}")
-        actor, generation, previous, state, rows, class_id, stored, job = fields
+        if version not in (VERSION, WITNESS_VERSION):
+            raise ValueError(f"it has format {version}, and this release reads formats 1 and 2")
+        actor, generation, previous, state, rows, class_id, stored, *rest = fields
         holders = tuple(Holder(*row) for row in rows)
         spec, lifecycle = decode_actor(stored)
-        return cls(actor, generation, previous, state, holders, class_id, spec, lifecycle, job)
+        return cls(actor, generation, previous, state, holders, class_id, spec, lifecycle, *rest)
 
     def with_changes(self, changes: dict[str, Any]) -> Self:
         """Apply the changes of a JOURNAL_UPDATE, in which "details" is encode_actor()'s map."""
         fields = dict(changes)
         if "details" in fields:
             fields["spec"], fields["lifecycle"] = decode_actor(fields.pop("details"))
+        fields["watermark"] = max(self.watermark, fields.get("watermark", 0))
         return self._replace(**fields)
 
     def updated(self, changes: dict[str, Any]) -> Self | None:

@@ -787,6 +787,24 @@ class JournalCopy(JournalData, tag=195):
     """A part of the journal that the receiver has asked the sender for with FETCH_JOURNAL."""
 
 
+class CompareJournal(Request, tag=204, kw_only=True):
+    """Asks how far the receiver's copy of a record's journal goes, before a claim of another."""
+
+    since = 6
+    record: bytes
+
+
+class JournalCompared(Reply, tag=205, kw_only=True):
+    """The number of calls in the copy, or 0 if that is damaged or missing.
+
+    is_ahead means that the sender has the journal of a later actor than the record's.
+    """
+
+    since = 6
+    calls: Count
+    is_ahead: bool
+
+
 class JournalLinked(Reply, tag=192, kw_only=True):
     """The reply to LINK_JOURNAL and FETCH_JOURNAL. The error is empty if the journal is ready."""
 

@@ -122,3 +122,13 @@ def test_a_damaged_manifest_still_retains_its_journal(tmp_path: Path) -> None:
     assert not store.manifests
     assert store.is_retained(FIRST)
     assert JournalStore(str(tmp_path)).holder == store.holder
+
+
+def test_a_manifest_of_format_2_opens() -> None:
+    stored = unpack_manifest(FORMAT_1.with_name("format_2.manifest").read_bytes()).record
+    assert (stored.holders, stored.watermark, stored.root, stored.resumed_at) == (
+        (A,),
+        9,
+        SECOND,
+        4,
+    )

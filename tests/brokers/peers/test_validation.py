@@ -109,6 +109,8 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.LinkJournal: [1, _object(THEIRS), "catalog", b"record"],
     peer_messages.FetchJournal: [1, _object(THEIRS), False],
     peer_messages.JournalCopy: [_object(OURS), 1, True, 4096, 7, 8, 1, [2]],
+    peer_messages.CompareJournal: [1, b"record"],
+    peer_messages.JournalCompared: [1, 7, False],
     peer_messages.JournalLinked: [1, ""],
     peer_messages.ProbeConsumer: [_process(OURS), 5, _process(THEIRS)],
     peer_messages.JobEnded: [_job(THEIRS)],
@@ -199,6 +201,7 @@ SPEAKS_FOR_ALL = {
     peer_messages.Replicate,  # May concern a dead node, and only asks to store a replica.
     peer_messages.JournalPart,  # Journal replication checks the executing node.
     peer_messages.FetchJournal,  # The handler checks that the sender owns or runs the actor.
+    peer_messages.CompareJournal,  # Only reads a count.
     peer_messages.JournalCopy,  # Refers to a request that was sent to the sender.
     peer_messages.FailoverReport,  # Concerns objects of the dead nodes that it names.
     peer_messages.FailoverDone,
