@@ -58,8 +58,8 @@ class Consumer:
         return self.streams.run(produced, CALLER, TASK, backlog)
 
     async def run_async(self, produced: Any, backlog: int = PLENTY) -> int:
-        call = SimpleNamespace(client=CALLER, number=TASK, method="items")
-        method = SimpleNamespace(backlog=backlog, stall_timeout_s=20.0)
+        call = SimpleNamespace(client=CALLER, number=TASK, method="items", items=None)
+        method = SimpleNamespace(is_compared=False, backlog=backlog, stall_timeout_s=20.0)
         return await asyncio.wait_for(self.streams.run_async(produced, call, method), timeout=10)
 
 

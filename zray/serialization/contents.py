@@ -33,7 +33,7 @@ Form = Callable[[Any], Any]
 _DENSE = frozenset("?bhilqnpBHILQNPefdFDSU")
 """The codes of the dtypes that export a buffer, and have no padding."""
 _PICKLE_HOOKS = ("__reduce_ex__", "__reduce__", "__getstate__", "__getnewargs__", "__slots__")
-_OFFSET_CODES = {
+_OFFSET_CODES: dict[str, Any] = {
     "StringArray": "i",
     "BinaryArray": "i",
     "LargeStringArray": "q",
