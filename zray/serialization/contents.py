@@ -107,7 +107,8 @@ def _of_reduction(reduce: Form, ignored: set[str], value: Any) -> Any:
     reduced = reduce(value)
     if type(reduced) is str:
         return reduced
-    make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+    padded: Any = (*reduced, None, None, None)
+    make, arguments, state, items, pairs = padded[:5]
     if ignored and type(state) is dict:
         state = _without(ignored, state)
     if pairs is not None:
