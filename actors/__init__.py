@@ -14,6 +14,7 @@ Files:
     actor_call.py         an actor call in the process that runs it
     kept_calls.py         receives the calls that a node keeps for an exited caller
     values.py             loads arguments and encodes results
+    method_warnings.py    prints each warning about a method once
     fingerprints.py       shows whether two attempts have produced the same value
     origins.py            the provenance of the references that a task or call has created
     multiple_returns.py   splits a result into its `num_returns` values

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Struct
@@ -54,6 +54,12 @@ class ActorCall(Struct, eq=False):
     """Keeps the items of a generator, if its caller may repeat the call."""
     must_finish: bool = False
     """An earlier attempt has called a journaled actor, so no cancellation stops this one."""
+    outlives_caller: bool = False
+    """It has called a journaled actor or begun a step, so no implicit cancellation stops it."""
+    is_revocable: bool = False
+    """Its cancellation is implicit, and has not interrupted the method yet."""
+    before_retry: Callable[[BaseException, bool], None] | None = None
+    """Steps.before_retry(), if the call has steps."""
 
     @property
     def target(self) -> CallTarget:

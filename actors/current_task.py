@@ -6,6 +6,7 @@ get_runtime_context() and recursive cancellation depend on this.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from threading import get_ident
@@ -13,7 +14,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from zray.client.core_worker import CoreWorker
-from zray.client.task_context import Execution
+from zray.client.task_context import Execution, RunningStep, running_step, step_of
 
 _PRUNE_INTERVAL = 4096
 """The interval, in submitted children, at which the finished ones are pruned."""
@@ -54,6 +55,8 @@ _branches = WeakKeyDictionary[object, _Branch]()
 
 def add_branch(parent: object, task: object) -> None:
     """Record that one asyncio task has created another."""
+    if running_step.get() is not None:
+        return  # An attempt that skips the step must number its other tasks alike.
     own = _branches.setdefault(parent, _Branch())
     own.children += 1
     _branches[task] = _Branch(hash((own.path, own.children)) & 0xFFFFFFFF)
@@ -71,6 +74,12 @@ def branch() -> int:
 def current() -> Execution | None:
     """Return the caller's execution, or None outside of a task or call."""
     return local.get() or main
+
+
+def step() -> RunningStep | None:
+    """Return the recorded step that the calling code is a part of."""
+    running = step_of(local.get() or main)
+    return running if running is not None and running.position else None
 
 
 def deadline(main_thread: int) -> float | None:
@@ -114,17 +123,22 @@ def _is_pending(runtime: CoreWorker, number: int) -> bool:
     return number in session.actors.by_number or session.tasks.is_outstanding(number)
 
 
-def cancel_children(runtime: CoreWorker, children: list[int] | None) -> None:
-    """Cancel the pending children of a cancelled task."""
+def numbers_of(runtime: CoreWorker, children: Iterable[int] | None) -> Iterator[int]:
+    """Yield the numbers of children, with the pending tasks of each map in place of the map."""
     for number in list(children or ()):
-        if number < 0:
-            batch = runtime.session.tasks.batches.get(-number)
-            if batch is not None:
-                for low, high in list(batch.missing()):
-                    for item in range(low, high):
-                        runtime.tasks.cancel_number(batch.first + item, recursive=True)
-        else:
-            runtime.tasks.cancel_number(number, recursive=True)
+        if number >= 0:
+            yield number
+        elif (batch := runtime.session.tasks.batches.get(-number)) is not None:
+            for low, high in list(batch.missing()):
+                yield from range(batch.first + low, batch.first + high)
+
+
+def cancel_children(
+    runtime: CoreWorker, children: list[int] | None, is_implicit: bool = False
+) -> None:
+    """Cancel the pending children of a cancelled task."""
+    for number in numbers_of(runtime, children):
+        runtime.tasks.cancel_number(number, recursive=True, is_implicit=is_implicit)
 
 
 def separate_decimal_context() -> None:

@@ -21,6 +21,7 @@ from zray.protocol.limits import GENERATOR_BACKLOG_MAX
 from zray.protocol.specs import FINGERPRINTS, checksums_in_use
 
 from .fingerprints import extended
+from .method_warnings import warn_once
 from .tasks.cancellation import END, advance
 
 if TYPE_CHECKING:
@@ -92,7 +93,9 @@ class GeneratorRunner:
 
         def wait(ready: Callable[[], bool]) -> None:
             receiver, stall = self.outbound.runtime.receiver, _Stall(self, call, method)
-            while not receiver.wait_until(lambda: call.is_cancelled or ready(), stall.step_s):
+            while not receiver.wait_until(
+                lambda: call.is_cancelled or _is_orphan(call) or ready(), stall.step_s
+            ):
                 stall.check()
 
         return self.run(generator, call.client, call.number, method.backlog, call, wait, method)
@@ -109,11 +112,10 @@ class GeneratorRunner:
     ) -> int:
         """Send the items of an iterable, blocking for backpressure, and return their count."""
         outbound, receiver = self.outbound, self.outbound.runtime.receiver
-        kept = None if call is None else call.items
         iterator, items = iterator_of(generator), ItemSender(self, client, number, call, method)
         outbound.begin_stream(client, number)
         index, read_at = 0, 0.0
-        spare = 0 if kept is None else min(backlog, GENERATOR_BACKLOG_MAX)
+        unread = 0
         try:
             while (value := advance(iterator)) is not END:
                 items.send(value)
@@ -124,12 +126,15 @@ class GeneratorRunner:
                 if not outbound.has_credit(client, number, index, backlog):
                     has_credit = partial(outbound.has_credit, client, number, index, backlog)
                     (wait or receiver.wait_until)(has_credit)
-                if spare and outbound.has_consumer_died(client, number):
-                    spare -= 1  # The consumer's repeat needs the end, if that is near.
-                elif outbound.is_abandoned(client, number) or (call and call.is_cancelled):
-                    if kept is not None:
-                        kept.is_cut = True
-                    break
+                is_orphan = call is not None and _is_orphan(call)
+                if (
+                    is_orphan
+                    or outbound.is_abandoned(client, number)
+                    or (call and call.is_cancelled)
+                ):
+                    unread += 1
+                    if call is None or not self._runs_on(call, backlog, unread):
+                        break
             if value is END:
                 items.end()
         finally:
@@ -138,6 +143,24 @@ class GeneratorRunner:
             if close is not None:
                 close()
         return index
+
+    def _runs_on(self, call: ActorCall, backlog: int, unread: int) -> bool:
+        """Return whether a generator without a consumer goes on. It may be endless."""
+        has_died = self.outbound.has_consumer_died(call.client, call.number)
+        if call.outlives_caller and not call.is_cancelled:
+            if (has_died or _is_orphan(call)) and unread <= GENERATOR_BACKLOG_MAX:
+                return True
+            assert call.execution is not None
+            warn_once(
+                f"{call.execution.name} has stopped at a yield, because its reader has gone, but"
+                " its calls to journaled actors and its steps stand. Finish or undo them in a"
+                " `finally` clause"
+            )
+        if call.items is None:
+            return False
+        # The repeat of a dead consumer needs the end, if that is near.
+        call.items.is_cut = not has_died or unread > min(backlog, GENERATOR_BACKLOG_MAX)
+        return not call.items.is_cut
 
     def reconstruct(self, generator: Any, client: bytes, number: int, last: int) -> int:
         """Reconstruct the items up to the last lost one, without sending them to the consumer."""
@@ -198,6 +221,12 @@ class GeneratorRunner:
                     timer.cancel()
                 if not outbound.has_credit(client, number, index, backlog):
                     stall.check()
+
+
+def _is_orphan(call: ActorCall) -> bool:
+    """Return whether a call has outlived its caller's deadline, or its caller."""
+    running = call.execution
+    return call.outlives_caller and running is not None and time.monotonic() >= running.abandoned_at
 
 
 class _Stall:

@@ -607,9 +607,11 @@ class WorkerLoop(Worker):
         execution = self.interrupts.request(client, first + item)
         if execution is not None:
             if message.recursive:
-                current_task.cancel_children(runtime, execution.children_to_cancel)
+                current_task.cancel_children(
+                    runtime, execution.children_to_cancel, message.is_implicit
+                )
             return
-        self.dispatcher.cancel(client, first + item, message.recursive)
+        self.dispatcher.cancel(client, first + item, message.recursive, message.is_implicit)
         # The task may be in the transport, which is otherwise not read while user code runs.
         self._expected_tasks.append(item)
 
@@ -630,7 +632,9 @@ class WorkerLoop(Worker):
         if self.queue.cancel(client, first, item, self._running_item(first)) is None:
             execution = self.interrupts.request(client, first + item)
             if execution is not None:
-                current_task.cancel_children(self.runtime, execution.children_to_cancel)
+                current_task.cancel_children(
+                    self.runtime, execution.children_to_cancel, is_implicit=True
+                )
 
     def _on_end_actor(self, message: messages.EndActor) -> None:
         self.runtime.receiver.read_in_background()

@@ -18,6 +18,7 @@ Public API:
     remote_function.py    remote functions
     actor/                actor classes, actor handles and the Actor base class
     keyed_actors.py       KeyedActors: many small actors, addressed by key
+    steps.py              step(), which journals the outcome of a function
     supervision.py        watch() and ActorEnd
     groups/               ActorGroup: several actors of one class behind one handle
     topics/               topic(): publish and subscribe between actors
@@ -109,6 +110,7 @@ _MODULE_OF = {
     **dict.fromkeys(("GatewayClient", "fencing_token"), "zray.context"),
     "get_runtime_context": "zray.context",
     "install_as_ray": "zray.alias.activation",
+    "step": "zray.steps",
     "timeline": "zray.util.timeline",
     **dict.fromkeys(("Topic", "topic"), "zray.topics.topic"),
 }
@@ -157,6 +159,7 @@ if TYPE_CHECKING:
         watch,
     )
     from zray.state import available_resources, cluster_resources, get_gpu_ids, nodes
+    from zray.steps import step
     from zray.supervision import ActorEnd
     from zray.topics.topic import Topic, topic
     from zray.util.timeline import timeline
@@ -191,6 +194,7 @@ __all__ = [
     "put",
     "remote",
     "shutdown",
+    "step",
     "timeline",
     "topic",
     "upgrade",

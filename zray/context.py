@@ -18,7 +18,7 @@ from zray import errors
 from zray.actor import ActorHandle, exit_actor, named_handle
 from zray.client import global_state
 from zray.client.ray_ids import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
-from zray.client.task_context import MethodFields, stepped_method
+from zray.client.task_context import MethodFields, step_of, stepped_method
 from zray.protocol import messages
 from zray.protocol.accelerators import device_kind, devices_of
 from zray.protocol.method_names import SHARD_SUFFIX, MethodField, client_of
@@ -348,6 +348,16 @@ class RuntimeContext:
         return global_state.in_stepper if execution is None else execution.info.is_replaying
 
     @property
+    def step_id(self) -> str | None:
+        """The id of the running ``zray.step()``, or None outside a step.
+
+        It has 32 hexadecimal digits. Each attempt of a journaled step has the same id, and no other
+        step has it, so it can serve as an idempotency key. Without a journal, it is random.
+        """
+        step = step_of(global_state.execution())
+        return None if step is None else step.id
+
+    @property
     def current_actor(self) -> ActorHandle:
         """A handle to the current actor. Raises UserError outside an actor."""
         info = self._require_actor("current_actor").info
@@ -362,8 +372,8 @@ class RuntimeContext:
         execution = global_state.execution()
         if execution is None:
             return False
-        is_expired = execution.deadline is not None and time.monotonic() >= execution.deadline
-        if not (execution.is_cancelled or is_expired):
+        ends_at = execution.abandoned_at if execution.deadline is None else execution.deadline
+        if not (execution.is_cancelled or time.monotonic() >= ends_at):
             return False
         _runtime_unreplayable()
         return True

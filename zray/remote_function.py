@@ -365,7 +365,7 @@ class RemoteFunction(CalledWithOptions):
             if self._timeout_s is not None or runtime.hooks.deadline is not None:
                 deadline = runtime.deadlines.new_for_task(self._timeout_s)
             if runtime.hooks.recorder is not None:
-                runtime.hooks.recorder.before_output()
+                runtime.hooks.recorder.before_task()
             number = runtime.tasks.submit(
                 task_class, call_args, kwargs, streaming=streaming, name=name, deadline=deadline
             )
@@ -395,7 +395,7 @@ class RemoteFunction(CalledWithOptions):
 
     def _submit_deferred(self, encoded: Arguments, name: str) -> Any:
         runtime, task_class = self._without_values()
-        deadline = runtime.deadlines.new(self._timeout_s)
+        deadline = runtime.deadlines.new_for_task(self._timeout_s)
         number = runtime.tasks.submit(task_class, (encoded,), {}, name=name, deadline=deadline)
         if runtime.hooks.worker is not None:
             runtime.hooks.worker.on_submitted(number)
@@ -434,7 +434,7 @@ class RemoteFunction(CalledWithOptions):
         if not others:
             runtime, task_class = self._without_values()
             self._check_map(1)
-            deadline = runtime.deadlines.new(self._timeout_s)
+            deadline = runtime.deadlines.new_for_task(self._timeout_s)
             return runtime.tasks.submit_map(task_class, items, deadline=deadline)
         self._without_values()  # It follows a reload.
         self._check_map(1 + len(others))
@@ -444,7 +444,7 @@ class RemoteFunction(CalledWithOptions):
         if all(type(iterable) in (list, tuple, range, repeat) for iterable in (items, *others)):
             calls = list(calls)  # No user code can change one item while the next is read.
         runtime, task_class = self._unpacking_variant._without_values()
-        deadline = runtime.deadlines.new(self._timeout_s)
+        deadline = runtime.deadlines.new_for_task(self._timeout_s)
         return runtime.tasks.submit_map(task_class, calls, spread=True, deadline=deadline)
 
     def _check_map(self, count: int) -> None:

@@ -306,13 +306,15 @@ class Service(ExecutionContext, Worker):
         self.runtime.receiver.read_pending()
         running = self.generators.cancel(client, first + item)
         if running is None:
-            self._dispatcher.cancel(client, first + item, message.recursive)
+            self._dispatcher.cancel(client, first + item, message.recursive, message.is_implicit)
             return
         call = client, first + item, running.name
         result = self.actors.calls.cancelled_outcome(*call, had_begun=True)
         self.outbound.reply(client, first + item, result, True)
         if message.recursive:
-            current_task.cancel_children(self.runtime, running.children_to_cancel)
+            current_task.cancel_children(
+                self.runtime, running.children_to_cancel, message.is_implicit
+            )
 
     def _stream_failed(self, call: ActorCall, running: Execution, error: BaseException) -> None:
         instance, calls = self.actors.instances.get(call.actor), self.actors.calls

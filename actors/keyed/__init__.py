@@ -7,6 +7,7 @@ Files (P = pure state machine, S = does I/O):
     blame.py           S  records which call the next crash counts against
     turn.py            S  the records of an active key and of its running call
     turn_runner.py     S  runs one call of a key, and commits or undoes its effects
+    turn_steps.py      S  writes the steps of a turn to its rows
     turn_hooks.py      S  intercepts the calls, timers and clocks of the running turn
     turn_waits.py      S  blocks or suspends a turn that waits
     interleaving.py    P  decides which keys may run meanwhile

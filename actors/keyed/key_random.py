@@ -85,10 +85,10 @@ class KeyRandom:
     def load(self, turn: Turn) -> None:
         """Install the stored generators of a key that the running turn has loaded."""
         if (state := self._store.read(GENERATORS + turn.key.slot)) is not None:
-            self._install(activation := turn.activation, state)
+            self.install(activation := turn.activation, state)
             activation.is_seeded, activation.stored_generators = True, activation.generators
 
-    def _install(self, activation: Activation, state: bytes) -> None:
+    def install(self, activation: Activation, state: bytes) -> None:
         self.leave(activation)
         rng_state.reseed_rngs()  # The state may be older than the import of a library.
         rng_state.load_rng_state(state)
@@ -109,5 +109,5 @@ class KeyRandom:
         attempts = self._attempts_of(turn)
         state = attempts.first_of(_AT_CALL if is_loaded else _AT_LOAD)
         if state is not None:
-            self._install(turn.activation, state)
+            self.install(turn.activation, state)
             turn.found = None

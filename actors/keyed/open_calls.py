@@ -24,6 +24,7 @@ from ..methods.batches import members_of
 from ..methods.instance import Instance
 from ..methods.mailbox import CallId
 from ..recovery.attempts import AttemptTable, call_id_of
+from ..recovery.step_values import keep_code
 from .database import ATTEMPT, HOLE, OPEN_CALL
 from .turn import ActiveKey, LocalCall, Turn
 
@@ -146,6 +147,7 @@ class OpenCalls:
         for row, value in [*self._store.scan(ATTEMPT)]:
             stored.load([AttemptRecord(*unpackb(value, strict_map_key=False))])
             self._store.put(ATTEMPT + row, None)
+        keep_code(stored.values())
         for call_id, attempts in stored.items():
             attempts.crashes += earlier[call_id].crashes  # The journal has counted the last one.
             attempts.written_at, earlier[call_id] = time.time(), attempts

@@ -18,10 +18,12 @@ from typing import Any, Protocol
 from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.client.hooks import is_unmetered
+from zray.journal.journal_reader import ATTEMPT
 from zray.protocol import outcome
 from zray.protocol.deadlines import without_inherited
 from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import MethodField, as_awaited, key_of, name_of
+from zray.protocol.packing import packb
 from zray.serialization.exceptions import encode_exception
 from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute, HeldCall, HeldCalls
@@ -36,6 +38,7 @@ from ..recovery.commit_watchdog import CommitWatchdog
 from ..recovery.components import Components
 from ..recovery.idempotency_keys import parent_id_of
 from ..recovery.idempotent_calls import IdempotentCalls
+from ..recovery.steps import refuse_thread
 from .blame import Blame
 from .fibers import Fibers
 from .key_random import KeyRandom
@@ -45,6 +48,7 @@ from .shard_store import ShardStore
 from .stored_refs import Ref
 from .timers import KeyTimers
 from .turn import Effects, Turn, current_activation
+from .turn_steps import TurnSteps
 
 _HELD_WARNING_S = 10.0
 
@@ -71,7 +75,7 @@ class TurnAttempts(AttemptLog):
         hooks: TurnHooks,
         turn: Turn,
     ) -> None:
-        super().__init__(context, methods, parts.log, None)
+        super().__init__(context, methods, parts.log, None, parts.attempts.outlive_caller)
         self._hooks, self.earlier = hooks, parts.attempts.earlier
         self.call = turn.call
         self.has_caller = turn.local is None
@@ -108,6 +112,9 @@ class TurnHooks:
         self._session, self._commits, self._hub = context.runtime.session, parts.commits, fibers.hub
         self.turn = fibers.journaled_turn
         self.random = KeyRandom(store, self.running_attempts)
+        self._codec = store.codec
+        self._synced = 0
+        """The last change of the rows that a step has seen on the disk and the replica."""
         self.inputs: list[tuple[bytes, Ref]] | None = None
         """Collects the references of the arguments that are being loaded."""
         worker: Any = self._runtime.hooks.worker
@@ -169,10 +176,14 @@ class TurnHooks:
 
     def observe(self, label: str, read: Callable[[], Any]) -> Any:
         turn = self.turn()
+        if (step := current_task.step()) is not None:
+            label = f"{label} in step {step.position}"
         return read() if turn is None else self.running_attempts(turn).read(label, read)
 
     def hold_call(self, route: ActorRoute, /) -> HeldCalls | None:
         self._refuse_if_undone()
+        if (step := current_task.step()) is not None:
+            step.calls.append(self._session.tasks.next_number)
         if (turn := self.turn()) is None:
             return self._held_for_thread() if route.is_journaled else None
         if is_unmetered.get():
@@ -199,17 +210,58 @@ class TurnHooks:
             self._log_attempt(turn)
             self.commit_now(turn)
 
+    def before_task(self) -> None:
+        self.before_output()
+        if (turn := self.turn()) is not None and self.attempts_of(turn).add_task():
+            # A warning is not worth a commit. The journal has the record until one has the row.
+            record = self.running_attempts(turn).take_record(time.time())
+            self._open_calls.add_record(turn, record)
+            if turn.record_count == 1:
+                self._parts.log.journal.append(ATTEMPT, packb(record))
+            else:  # The earlier rows would replace that record.
+                self._commits.add()
+                self.commit_now(turn)
+
+    def step_runner(self) -> Callable[[Callable[[], Any]], Any] | None:
+        self._refuse_if_undone()
+        if get_ident() != self._thread:
+            refuse_thread()
+        if (turn := self.turn()) is None:
+            return None
+        attempts = self.attempts_of(turn)
+        attempts.run_step = (
+            attempts.run_step or TurnSteps(self._context, self, turn, self._codec).run
+        )
+        return attempts.run_step
+
+    def log_step(self, turn: Turn, calls: Collection[int]) -> int:
+        """Open a turn, write its entries and release these calls. Return the change for sync()."""
+        self._open_calls.open(turn)
+        if calls:
+            self.release(turn, calls)
+        self._log_attempt(turn)
+        return self._commits.completed
+
+    def sync(self, turn: Turn, change: int) -> None:
+        """Wait until the disk and the replica have a change. That covers the other keys' too."""
+        if change > self._synced:
+            self.commit_now(turn, has_output=False)
+            self._synced = self._commits.completed
+            self._parts.checkpointer.sync_copies()
+            self._runtime.sender.flush()
+        self._runtime.connection.check_usable()  # The node's death ends the wait too.
+
     def _log_attempt(self, turn: Turn) -> None:
         self.random.claim(turn)
         if turn.attempts is not None and turn.attempts.running.unlogged:
             self._open_calls.add_record(turn, turn.attempts.running.take_record(0.0))
             self._commits.add()
 
-    def commit_now(self, turn: Turn) -> None:
+    def commit_now(self, turn: Turn, *, has_output: bool = True) -> None:
         self._fibers.turn = None  # The checkpoint is no part of the turn.
         token = current_activation.set(None)
         try:
-            self._commit(has_output=True)
+            self._commit(has_output=has_output)
         finally:
             self._fibers.turn = turn
             current_activation.reset(token)
@@ -241,6 +293,8 @@ class TurnHooks:
     def before_outgoing_call(
         self, route: ActorRoute, method: MethodField, arguments: object, position: int, /
     ) -> int:
+        if (turn := self._caller()) is not None:
+            self._parts.attempts.outlive_caller(turn.call)
         if (turn := self.turn()) is None:
             return position
         attempts = self.attempts_of(turn)

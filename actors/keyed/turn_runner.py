@@ -243,7 +243,8 @@ class TurnRunner:
                 call.items = None
             if encoded is None and (effects := turn.effects) is not None and not turn.deletes:
                 left = sum(number not in effects.held for _target, number in effects.numbers)
-                warn_of_standing_calls(turn.running.name, left)
+                steps = turn.attempts.running.count_steps() if turn.attempts else 0
+                warn_of_standing_calls(turn.running.name, left, steps)
             self._apply(turn, encoded)
             turn.may_park = False
             if turn.is_deduplicated:
@@ -286,7 +287,7 @@ class TurnRunner:
         items, effects = turn.call.items, turn.effects
         if items is None or encoded is None or (effects and (effects.numbers or effects.timers)):
             return False
-        return items.may_run_again(lambda: encoded)
+        return not turn.call.outlives_caller and items.may_run_again(lambda: encoded)
 
     def _execute(self, turn: Turn) -> EncodedState | None:
         """Run the method. Return the new state, or None if the turn must be undone."""

@@ -11,6 +11,7 @@ import asyncio
 import gc
 import inspect
 import os
+import sys
 import threading
 import time
 import traceback
@@ -32,6 +33,7 @@ from zray.protocol.rows import ActorStart, ShardCounts
 from zray.protocol.specs import NEW, CodeChange
 from zray.serialization.exceptions import encode_exception
 from zray.serialization.start_hook import START_HOOK
+from zray.store.started_calls import killed_in_call
 
 from .. import current_task
 from ..execution_context import ExecutionContext
@@ -92,7 +94,7 @@ class ActorExecutor:
         self.dispatcher.on_new_caller = self.dead_callers.watch
         self._self_waits = SelfWaits(self.dispatcher, self.deadlocks, self.instances, self.creating)
         self.plain = PlainExecutor(context)
-        self._cancellations = Cancellations(context.runtime, self._first_numbers)
+        self._cancellations = Cancellations(context, self._first_numbers)
         self.switcher: ContextSwitcher | None = None
         """Set in a shared worker whose actors have journals."""
         self.shard: ShardExecutor | None = None
@@ -516,6 +518,8 @@ class ActorExecutor:
         instance = self.incarnations.resolve_end(end)
         incarnation_id = (end.actor, end.incarnation)
         if instance is not None:
+            if any(each.outlives_caller for each in instance.running_calls()):
+                print(killed_in_call(instance.description), file=sys.stderr)
             self._abandon(instance)
         with self._lock:
             if self.switcher is None:

@@ -8,9 +8,11 @@ exception goes to the caller, unless it ends the actor.
 from __future__ import annotations
 
 import inspect
+import sys
 import threading
 import time
 from collections.abc import Callable
+from math import inf
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from zray import errors
@@ -95,10 +97,10 @@ class CallExecutor:
         """Run one call in this thread and reply. `span` is this thread's span, if it has one."""
         client = running.submitter = call.client
         number = running.number = call.number
-        running.children, running.cancelled = None, -1
+        running.children, running.cancelled, running.abandoned_at = None, -1, inf
         running.method = call.method
         call.execution = running  # From here on, a cancellation marks the execution too.
-        if call.deadline is not None:
+        if call.deadline is not None and not call.outlives_caller:  # A key retries in place.
             running.deadline = self.context.local_deadline(call.deadline, call.since)
         label, yielded = "", _NO_VALUES
         try:
@@ -137,7 +139,10 @@ class CallExecutor:
                         )
                     break
                 except BaseException as error:
-                    if not use_retry(method, call, running, error):
+                    is_retried = use_retry(method, call, running, error)
+                    if call.before_retry and (is_retried or instance.is_crash(error)):
+                        call.before_retry(error, is_retried)
+                    if not is_retried:
                         raise
             if call.returns == 1:  # Inlines _reply_value().
                 result = self.values.make_outcome(value, client, number, call.method)
@@ -154,6 +159,8 @@ class CallExecutor:
             if span is None:
                 self.record_event(CALL, label, client, number, running.started_at, _now())
         running.deadline = None
+        if call.outlives_caller:
+            self.context.started_calls.mark_open(call, is_open=False)
 
     @calls_user_code
     async def execute_async(
@@ -296,6 +303,8 @@ class CallExecutor:
         if running.exit_request is not None:
             # The method may have replaced it. Clear it, because its traceback holds the instance.
             error, running.exit_request = running.exit_request, None
+        if call.outlives_caller:
+            _warn_if_cut(call, running, label, error)
         if not isinstance(error, Exception) and self.context.propagates(error):
             reason = f"{type(error).__name__} ended it in the program that serves its actor"
             text = f"{label} was interrupted: {reason}"
@@ -367,6 +376,21 @@ class _Entered:
             current_task.main = self._previous
         else:
             current_task.local.set(self._previous)
+
+
+def _warn_if_cut(call: ActorCall, running: Execution, label: str, error: BaseException) -> None:
+    """Say that a method with effects has not run to its end. Its caller's error does not."""
+    if call.is_cancelled:
+        cause = "was cancelled"
+    elif isinstance(error, errors.DeadlineExceededError) and _now() >= running.abandoned_at:
+        cause = "has waited for work that expired"
+    else:
+        return
+    print(
+        f"zray: {label} {cause}, but its calls to journaled actors and its steps stand. Undo them"
+        " in an `except` clause, or let the method finish",
+        file=sys.stderr,
+    )
 
 
 def _is_cancellation(error: BaseException) -> bool:

@@ -20,7 +20,7 @@ class CallJournal(Protocol):
     """Whether each use needs activate()."""
     run: Callable[[ActorCall, CoalescedSpan | None], None]
     """Logs a call, runs it and commits it."""
-    cancel_children: Callable[[Iterable[int]], None]
+    cancel_children: Callable[[Iterable[int], bool], None]
     """Cancels the tasks and calls of a cancelled call, except those that its state needs."""
 
     @property

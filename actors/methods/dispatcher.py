@@ -387,7 +387,9 @@ class Dispatcher:
 
     # -- Cancellation ----------------------------------------------------------------------------
 
-    def cancel(self, client: bytes, number: int, recursive: bool) -> None:
+    def cancel(
+        self, client: bytes, number: int, recursive: bool, is_implicit: bool = False
+    ) -> None:
         """Cancel a call. One that has not started never will (I/O thread)."""
         context = self.context
         # First, because the call may be in transit, or moving from the work queue to its mailbox.
@@ -396,20 +398,23 @@ class Dispatcher:
         for instance in list(self._incarnations.current.values()):
             with instance.lock:
                 mailbox = instance.executor.mailbox_of(instance, client, number)
-                call = mailbox.cancel(client, number)
+                call = mailbox.cancel(client, number, is_implicit)
                 if call is None:
                     continue
-                if (execution := call.execution) is not None:
-                    execution.cancel(number)
-                    execution.cancel_task()  # A serial actor's next call reuses the execution.
+                if (execution := call.execution) is not None and call.is_cancelled:
+                    execution.cancel(number)  # A serial actor's next call reuses the execution.
+                    execution.cancel_task(partial(_confirm_cancellation, call))
+                elif execution is not None:
+                    execution.abandoned_at = 0.0
             if call.is_answered:
                 self.calls.reply_cancelled(call)
                 context.runtime.sender.flush()
-            elif execution is not None and recursive:
+            elif execution is not None and recursive and call.is_cancelled:
+                children = execution.children_to_cancel
                 if instance.recovery is None:
-                    current_task.cancel_children(context.runtime, execution.children_to_cancel)
+                    current_task.cancel_children(context.runtime, children, is_implicit)
                 else:
-                    instance.recovery.cancel_children(execution.children_to_cancel)
+                    instance.recovery.cancel_children(children, is_implicit)
             if call.returns == STREAMING:
                 context.runtime.connection.wake_waiters()  # It may be waiting for its consumer.
             return
@@ -449,3 +454,8 @@ class Dispatcher:
         for instance in list(self._incarnations.current.values()):
             calls += instance.executor.queued(instance)
         return calls + self.context.queue.calls()
+
+
+def _confirm_cancellation(call: ActorCall) -> bool:
+    call.is_revocable = False
+    return call.is_cancelled

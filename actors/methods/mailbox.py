@@ -346,17 +346,20 @@ class Mailbox:
                 return Skip(each, reason)
         return None
 
-    def cancel(self, client: bytes, number: int) -> ActorCall | None:
+    def cancel(self, client: bytes, number: int, is_implicit: bool = False) -> ActorCall | None:
         """Mark a call as cancelled and return it, or None if it is not here.
 
-        If it has not started, it becomes `is_answered`, and the I/O layer must reply at once.
+        If it has not started, it becomes `is_answered`, and the I/O layer must reply at once. A
+        call that outlives its caller gets no mark for an implicit cancellation.
         """
         waiting = self.find_waiting(client, number)
         call = waiting or self.find_running(client, number)
         if call is None or call.is_answered or call.must_finish:
             return None
         self._callers.early_cancels.pop((client, number), None)
-        call.is_cancelled, call.is_answered = True, waiting is not None
+        if not (is_implicit and (call.outlives_caller or (call.is_cancelled and waiting is None))):
+            call.is_cancelled, call.is_answered = True, waiting is not None
+            call.is_revocable = is_implicit
         return call
 
     def batch_due(self, first: ActorCall) -> None:

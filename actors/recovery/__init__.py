@@ -15,6 +15,10 @@ Files (P = pure state machine, S = does I/O):
     journaled_executor.py  S  logs and executes each call of a single actor
     attempts.py            P  what the attempts of an unfinished call have read and sent
     attempt_log.py         S  journals those attempts, and fails poison calls
+    step_table.py          P  matches the steps of a call with those of its earlier attempts
+    steps.py               S  runs those steps, and journals their outcomes
+    step_values.py         P  the inputs and the stored outcome of a step
+    actor_steps.py         S  writes the steps of a single actor to its journal
     checksums.py           P  the checksums of results, which detect divergence
     put_checksums.py       S  the checksums of stored values that are passed to other actors
     checkpointer.py        S  writes checkpoints: the I/O layer of commits.py

@@ -22,8 +22,10 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..fingerprints import Fingerprints
 from ..generators import iterator_of
+from ..method_warnings import warn_once
 from ..methods.instance import Instance
 from .attempts import (
+    IN_STEP,
     LOST_RESULT,
     POISON_CRASHES,
     REFUSED,
@@ -50,7 +52,11 @@ class AttemptLog:
         instance: Instance,
         log: CallLog,
         output_commit: OutputCommit | None,
+        outlive_caller: Callable[[ActorCall], None],
     ) -> None:
+        self.outlive_caller = outlive_caller
+        self.run_step: Callable[[Callable[[], Any]], Any] | None = None
+        """Steps.run() of the running call, once that has taken a step."""
         self._instance, self._log, self._output_commit = instance, log, output_commit
         self.tasks, self._process = context.runtime.session.tasks, context.runtime.session.process
         self.earlier = AttemptTable()
@@ -76,7 +82,7 @@ class AttemptLog:
         if self.current is not None:
             if self._log.commits.is_dirty:
                 self._uncommitted.append(self.current)
-            self.current, self.is_repeat = None, False
+            self.current, self.is_repeat, self.run_step = None, False, None
         if not self.earlier or (attempts := self.earlier.get(call_id_of(call))) is None:
             return None
         self.earlier.is_changed = True
@@ -95,6 +101,11 @@ class AttemptLog:
         self.current, self.is_repeat = attempts, True
         attempts.begin_repeat()
         return None
+
+    def begin_replay(self, call: ActorCall) -> None:
+        """Give a finished call, or __init__, the outcomes of its steps."""
+        self.call, self.run_step = call, None
+        self.current = self.earlier.pop(call_id_of(call), None) if self.earlier else None
 
     @property
     def running(self) -> Attempts:
@@ -115,13 +126,26 @@ class AttemptLog:
         Args:
             has_record: the caller has written a record that the output depends on too.
         """
-        for each in (*self._uncommitted, self.current):
-            if each is not None and each.unlogged:
-                self._write(each)
-                has_record = True
-        self._uncommitted.clear()
-        if has_record and self._output_commit is not None:
+        if (self.write_unlogged() or has_record) and self._output_commit is not None:
             self._output_commit.await_journal()
+
+    def write_unlogged(self) -> bool:
+        """Write the entries that the journal lacks, and return whether there were any."""
+        unlogged = [each for each in (*self._uncommitted, self.current) if each and each.unlogged]
+        self._uncommitted.clear()
+        for each in unlogged:
+            self._write(each)
+        return bool(unlogged)
+
+    def add_task(self) -> bool:
+        """Warn if a repeat submits a task again. Return whether the call has a new entry."""
+        is_repeat = None if current_task.step() else self.running.add_task()
+        if is_repeat:
+            warn_once(
+                f"{self.label} runs again, and submits its tasks again. If one of them must not run"
+                " twice, wait for it inside zray.step()"
+            )
+        return is_repeat is False
 
     def place_call(
         self, route: ActorRoute, method: MethodField, arguments: object, position: int
@@ -132,20 +156,22 @@ class AttemptLog:
         it is a repeat. Raises CallRecoveryError if it differs.
         """
         self._placed, attempts = None, self.running
-        self._refuse(attempts.refusal)
+        self.refuse(attempts.refusal)
         is_own = owner_of(route.actor) == self._process and route.durable is None
         if is_own and number_of(route.actor) >= self.first_number:
             return position, None  # Each attempt creates such an actor, which has seen no other.
         target = route.identity + (key_of(method) or b"") + STREAM * is_of_stream(position)
+        if (step := current_task.step()) is not None:
+            target = IN_STEP + packb(step.position) + target
         outputs = self._outputs()
         (checksum, marks, kind), refs = outputs.of_call(arguments, target)
         call = SentCall(name_of(method), checksum, position, current_task.branch(), marks, kind)
         placed, is_new = attempts.place_call(target, call)
         if not placed:
-            self._refuse(attempts.difference())
+            self.refuse(attempts.difference())
         if refs:
             earlier = None if is_new else attempts.earlier_marks(target, placed)
-            self._refuse(outputs.on_passed(refs, earlier, self._after_read))
+            self.refuse(outputs.on_passed(refs, earlier, self._after_read))
         self._placed = target, call, placed
         if placed != position:
             self._log.interactions.mark_unreplayable()  # A replay would count in its own order.
@@ -190,7 +216,7 @@ class AttemptLog:
             is_repeat, self.is_repeat = self.is_repeat, False  # The items are no results.
             try:
                 for index, item in enumerate(iterator):
-                    self._refuse(self._check_item(index, item))
+                    self.refuse(self._check_item(index, item))
                     self.before_output()
                     if has_consumer:
                         try:
@@ -207,7 +233,7 @@ class AttemptLog:
     def check_result(self) -> None:
         """Raise CallRecoveryError if a repeated call has returned with other outputs."""
         if self.is_repeat:
-            self._refuse(self.running.refusal or self.running.difference())
+            self.refuse(self.running.refusal or self.running.difference())
 
     def check_error(self, error: BaseException) -> None:
         """Refuse a repeated call that has failed because one of its first replies is gone."""
@@ -217,7 +243,7 @@ class AttemptLog:
         elif self.is_repeat and getattr(error, "reason", None) == LOST_RESULT:
             self._note_refusal(f"repeated a call, but {LOST_RESULT}")
 
-    def _refuse(self, difference: str) -> None:
+    def refuse(self, difference: str) -> None:
         if difference:
             self._note_refusal(difference)
             raise self.refusal_error(self.running)
@@ -236,10 +262,10 @@ class AttemptLog:
 
     def refusal_error(self, attempts: Attempts) -> errors.CallRecoveryError:
         return self._error(
-            f"a repeated attempt of {self._label()} has {attempts.refusal}",
+            f"a repeated attempt of {self.label} has {attempts.refusal}",
             "The state is that from before the call, but what the call has sent stands. Let outputs"
             " depend only on the state, the arguments and recorded values: time.time() is recorded,"
-            " and datetime.now(), files and tasks are not",
+            " and zray.step() records any other, such as datetime.now(), a file or a task's result",
         )
 
     # -- Failures --------------------------------------------------------------------------------
@@ -260,14 +286,15 @@ class AttemptLog:
 
     def _poison_error(self) -> errors.CallRecoveryError:
         return self._error(
-            f"its call {self._log.commits.completed + 1}, of {self._label()}, has killed"
+            f"its call {self._log.commits.completed + 1}, of {self.label}, has killed"
             f" {POISON_CRASHES} incarnations",
             "The state is that from before the call, but what the call has sent stands."
             " The worker's log may say why it has died",
         )
 
-    def _label(self) -> str:
-        return f"{self._instance.class_name}.{self.call.target.name}"
+    @property
+    def label(self) -> str:
+        return f"{self._instance.class_name}.{self.call.target.name or '__init__'}"
 
     def _error(self, reason: str, advice: str) -> errors.CallRecoveryError:
         text = f"{self._instance.description} fails one call and goes on: {reason}. {advice}"
@@ -283,14 +310,19 @@ class AttemptLog:
     def checkpoint(self, *, always: bool) -> list[AttemptRecord] | None:
         """Forget the finished calls. Return the records of the others, if those have changed."""
         self._uncommitted.clear()
-        self.current, self.is_repeat = None, False
+        self.current, self.is_repeat, self.run_step = None, False, None
         if always:
             self.earlier.expire_counts(time.time())
         return self.earlier.snapshot() if always or self.earlier.is_changed else None
 
 
-def warn_of_standing_calls(label: str, count: int) -> None:
+def warn_of_standing_calls(label: str, count: int, steps: int) -> None:
     """Say that an undone call has changed other journaled actors. Its own error does not."""
+    if steps:
+        print(
+            f"zray: {label} is undone, but {steps} of its steps had begun, and they stand",
+            file=sys.stderr,
+        )
     if count:
         print(
             f"zray: {label} is undone, but {count} of its calls to journaled actors had already"

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence, Set
+from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
@@ -30,6 +31,8 @@ from zray.protocol.specs import OLD_CHECKSUMS
 from ..actor_call import ActorCall
 from ..fingerprints import Mark
 from .idempotency_keys import origin_of
+from .step_table import SEQUENCE as _STEPS
+from .step_table import StepTable
 
 POISON_CRASHES = 3
 """A call that has killed this many incarnations does not run again."""
@@ -46,6 +49,9 @@ LOST_RESULT = "the actor no longer has its result"
 """The reason of the CallRecoveryError for a repeat that its receiver cannot answer."""
 _ITEMS = b""
 _REFUSAL, _EPOCH = "the refusal", "the epoch of the monotonic clock"
+_TASK = "the first task"
+IN_STEP = b"\xc1step\xc1"
+"""Begins the name of the sequence of a step's calls, which a repeat need not make."""
 _DRIFT_S = 1.0
 """Monotonic clocks whose epochs are this close are taken to be the same clock."""
 
@@ -169,7 +175,7 @@ class Attempts:
 
     __slots__ = (
         *("_difference", "_earlier", "_offsets", "_positions", "_sequences", "call_id", "crashes"),
-        *("failures", "origin", "outputs", "unlogged", "written_at"),
+        *("_steps", "failures", "origin", "outputs", "unlogged", "written_at"),
     )
 
     def __init__(self, call_id: int) -> None:
@@ -189,12 +195,31 @@ class Attempts:
         self._earlier: dict[bytes, _EarlierCalls] = {}
         self._offsets: dict[str, Any] = {}
         """The amount that is added to each SteadyClock, so that it continues the recorded one."""
+        self._steps: StepTable | None = None
 
     def begin_repeat(self) -> None:
         """Start an attempt that must repeat the outputs of the earlier ones."""
         self._positions, self._difference, self._offsets = {}, "", {}
         self.outputs = None
         self._earlier = {name: _EarlierCalls(calls) for name, calls in self._calls().items()}
+        self.rewind_steps()
+
+    @property
+    def steps(self) -> StepTable:
+        if self._steps is None:
+            self._steps = StepTable(self._sequences.get(_STEPS, ()), partial(self._add, _STEPS))
+        return self._steps
+
+    def rewind_steps(self) -> None:
+        self._steps = None
+
+    def add_task(self) -> bool | None:
+        """Return whether an earlier attempt has submitted a task, or None if asked again."""
+        if _TASK in self._positions:
+            return None
+        is_repeat = bool(self.first_of(_TASK))
+        self.read(_TASK, lambda: True)
+        return is_repeat
 
     def _calls(self) -> dict[bytes, list[Any]]:
         """Return the recorded calls to each actor."""
@@ -301,6 +326,9 @@ class Attempts:
         """Return the number of calls that have left in any attempt."""
         return sum(map(len, self._calls().values()))
 
+    def count_steps(self) -> int:
+        return len(self.steps.starts)
+
     @property
     def has_earlier_calls(self) -> bool:
         return bool(self._earlier)
@@ -343,12 +371,16 @@ class Attempts:
             return self._difference
         if (items := self._positions.get(_ITEMS, 0)) < len(self._sequences.get(_ITEMS, ())):
             return f"yielded only {items} items"
-        method = self.unrepeated_call()
-        return method and f"left out a call of {method}"
+        output = self.unrepeated_call()
+        return output and f"left out {output}"
 
     def unrepeated_call(self) -> str:
-        """Return the method of a call that only an earlier attempt has made so far, or ""."""
-        return next((name for each in self._earlier.values() for name in each.missing.values()), "")
+        """Describe a call or a step that only an earlier attempt has made so far, or return ""."""
+        for target, each in self._earlier.items():
+            if each.missing and not target.startswith(IN_STEP):
+                return f"a call of {next(iter(each.missing.values()))}"
+        name = self.steps.left_out() if _STEPS in self._sequences else ""
+        return name and f"the step {name}"
 
     @property
     def refusal(self) -> str:
@@ -366,11 +398,11 @@ class Attempts:
 
     def forget_values(self) -> None:
         """Drop all sequences, because no process will repeat the call."""
-        self._sequences = {}
+        self._sequences, self._steps = {}, None
 
     def add_record(self, record: AttemptRecord) -> None:
         self.written_at, self.crashes, self.failures = record.time, record.crashes, record.failures
-        self.origin = record.origin or self.origin
+        self.origin, self._steps = record.origin or self.origin, None
         for name, entry in record.entries:
             is_call = type(name) is bytes and name != _ITEMS
             if is_call and len(entry) == 2 and entry[0] == RETIRED_CALL:

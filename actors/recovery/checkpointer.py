@@ -100,7 +100,7 @@ class Checkpointer:
             from . import subscriptions  # It imports the topics.
 
             self.subscriptions = subscriptions.StoredSubscriptions(
-                runtime, instance, parts.log.journal, self._sync_copies
+                runtime, instance, parts.log.journal, self.sync_copies
             )
         self.pending = PendingSubmissions(runtime)
         self._log_bytes_max = LOG_BYTES_MAX
@@ -288,7 +288,7 @@ class Checkpointer:
         log.interactions.reset()
         self._commits.on_checkpoint()
         try:
-            store_of(self._instance.value).after_checkpoint(self._sync_copies)
+            store_of(self._instance.value).after_checkpoint(self.sync_copies)
         except errors.DurabilityError as error:
             if self._durability is not None and not self._durability.is_replicated:
                 self._durability.abort(str(error))
@@ -304,7 +304,7 @@ class Checkpointer:
         error = errors.ActorDiedError(text, actor_id=instance.actor.hex(), reason=reason)
         abort_actor(self._runtime, instance, error)
 
-    def _sync_copies(self) -> None:
+    def sync_copies(self) -> None:
         """Wait until the disk and the replica have the journal, if the actor has those."""
         if self._durability is not None:
             self._durability.sync()

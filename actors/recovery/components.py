@@ -7,6 +7,7 @@ import errno
 import os
 import time
 from collections.abc import Callable, Generator
+from functools import partial
 from threading import get_ident
 
 from zray import errors
@@ -30,8 +31,10 @@ from zray.serialization import earlier_run
 from .. import current_task
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
+from .actor_steps import ActorSteps
 from .attempt_log import AttemptLog
 from .call_log import CallLog
+from .cancellation import Cancellations
 from .checkpointer import Checkpointer
 from .commits import Commits
 from .context_switch import ContextSwitcher
@@ -67,6 +70,7 @@ class Components:
         context: ExecutionContext,
         instance: Instance,
         exits: Callable[..., None],
+        cancellations: Cancellations,
         switcher: ContextSwitcher | None,
     ) -> None:
         runtime, main_thread = context.runtime, context.main_thread
@@ -102,7 +106,9 @@ class Components:
         )
         self.deduplicator = deduplicator = Deduplicator(context, instance, log)
         instance.mailbox.is_repeat = deduplicator.is_repeat
-        self.attempts = attempts = AttemptLog(context, instance, log, commit)
+        self.attempts = attempts = AttemptLog(
+            context, instance, log, commit, partial(cancellations.outlive_caller, instance)
+        )
         self.outgoing = outgoing = OutgoingCalls(
             context, log, deduplicator, attempts, commit, is_actor_thread=is_actor_thread
         )
@@ -121,6 +127,7 @@ class Components:
             outgoing,
             self.timers,
             is_actor_thread=is_actor_thread,
+            new_steps=partial(ActorSteps, context, instance, self),
             after_wait=self.rng_state.on_call_or_wait if self.rng_state else lambda: None,
         )
         self.executor = JournaledExecutor(context, instance, exits, self)

@@ -12,7 +12,8 @@ it cannot run again: the owner of a task, or the actor of a call. The receiver t
 parent by itself (lifecycle/dead_callers.py). An actor that can resume under a new id has no origin.
 
 The calls to each key of KeyedActors are counted apart, in a *lane*: the high bits of the position
-are a hash of that key. The calls of generators have lanes of their own, above all others.
+are a hash of that key. The calls inside each step have lanes of their own. So have the calls of
+generators, above all others.
 """
 
 from __future__ import annotations
@@ -38,9 +39,11 @@ STREAM = b"\xc1"
 """Ends the name of a sequence of such calls (attempts.py)."""
 
 
-def lane_of(method: MethodField, is_stream: bool = False) -> int:
+def lane_of(method: MethodField, is_stream: bool = False, step: int = 0) -> int:
     """Return the position below a parent's first call with this method field."""
     key = key_of(method)
+    if step:
+        key = STREAM + packb(step) + (key or b"")
     lane = 0 if key is None else (crc32(key) % _LANES + 1) * LANE_LEN
     return lane + _STREAM_LANES if is_stream else lane
 

@@ -132,7 +132,8 @@ class IdempotentCalls:
             if sending_key.get():  # A key's hook or background task, whose calls are not held.
                 method = as_awaited(method)
             return call(route, method, returns, args, kwargs, retries, *rest)
-        journaled, lane = self._context.journaled, lane_of(method, returns == STREAMING)
+        journaled, step = self._context.journaled, current_task.step()
+        lane = lane_of(method, returns == STREAMING, step.position if step else 0)
         if self.of_thread is not None and (other := self.of_thread()) is not None:
             return other.call(route, as_awaited(method), returns, args, kwargs, retries, *rest)
         is_old = lane and returns != STREAMING

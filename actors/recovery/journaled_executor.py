@@ -190,7 +190,8 @@ class JournaledExecutor(PlainExecutor):
                 self._checkpointer.commit()
 
     def _may_run_again(self, items: StreamItems) -> bool:
-        return not self._has_submitted() and items.may_run_again(self._encode_state)
+        has_effects = self._has_submitted() or self._attempts.call.outlives_caller
+        return not has_effects and items.may_run_again(self._encode_state)
 
     def _has_submitted(self) -> bool:
         return self._attempts.tasks.next_number != self._attempts.first_number

@@ -61,19 +61,25 @@ class OutgoingCalls:
         log = self._log
         if not log.commits.is_in_call:
             return position
+        self.attempts.outlive_caller(self.attempts.call)
         if self._is_actor_thread():  # No other thread may write to the journal.
             position, new = self.attempts.place_call(route, method, arguments, position)
             self.last_position = position
-            is_first = self._last_sender != log.commits.running
-            self._last_sender = log.commits.running
-            if is_first:
-                log.mark_sending()
+            is_first = self.mark_sending()
             if new is not None:
                 self.attempts.running.add_call(*new)
             self.attempts.before_output(has_record=is_first)
         elif self._output_commit is not None:
             self._output_commit.await_started(log.commits.running)
         return position
+
+    def mark_sending(self) -> bool:
+        """Have the running call finish even after a crash. Return whether that is new."""
+        is_first = self._last_sender != self._log.commits.running
+        self._last_sender = self._log.commits.running
+        if is_first:
+            self._log.mark_sending()
+        return is_first
 
     def on_sent(self, actor: bytes, number: int) -> None:
         if self._is_actor_thread():

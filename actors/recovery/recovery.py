@@ -81,12 +81,12 @@ class Recovery:
         switcher: ContextSwitcher | None = None,
     ) -> None:
         self._context, self._instance = context, instance
-        self.parts = parts = Components(context, instance, exits, switcher)
+        self.parts = parts = Components(context, instance, exits, cancellations, switcher)
         self.commits = parts.commits
         self.log = parts.log
         self.executor = parts.executor
         self.run: Callable[[ActorCall, CoalescedSpan | None], None] = parts.executor.run
-        self.cancel_children: Callable[[Iterable[int]], None] = cancellations.cancel_children
+        self.cancel_children: Callable[[Iterable[int], bool], None] = cancellations.cancel_children
         self._switcher, self.shares_worker = switcher, switcher is not None
         self.timers = parts.timers
         self.rng_state = parts.rng_state
@@ -120,7 +120,7 @@ class Recovery:
     def abort_calls(self, calls: Sequence[ActorCall], label: str) -> None:
         """Forget the running calls, which have crashed the actor. No restart reruns them."""
         if (attempts := self.parts.attempts.current) is not None:
-            warn_of_standing_calls(label, attempts.count_calls())
+            warn_of_standing_calls(label, attempts.count_calls(), attempts.count_steps())
         journal = self.log.journal
         journal.append(ABORTED, packb([[call.client, call.number] for call in calls]))
         process = self._context.runtime.connection.process
@@ -231,7 +231,7 @@ class Recovery:
             self.parts.durability.deactivate()
 
     def read_determinant(self, name: str, source: Callable[[], Any]) -> Any:
-        if self._instance.loop is not None and current_task.is_background():
+        if current_task.step() or (self._instance.loop and current_task.is_background()):
             return source()
         return (self.read_for_keys or self.parts.determinants.read)(name, source)
 

@@ -288,6 +288,7 @@ class Restorer:
                 rng_state.load_rng_state(contents.rng_state)
             # The previous incarnation may have died in __init__, so new values can follow.
             parts.determinants.load(contents.values, record=not contents.calls)
+            parts.attempts.begin_replay(parts.attempts.call)
             had_returned = bool(contents.calls) or self._commits.is_created
             with (
                 log_prefix.silent() if instance.incarnation else nullcontext(),

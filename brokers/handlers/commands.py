@@ -588,10 +588,14 @@ def cancel(node: Node, process: Process, rpc: messages.Cancel) -> None:
     elif node.cluster is not None and node_of(worker) != node.node_id:
         node.cluster.members.send(
             node_of(worker),
-            peer_messages.CancelAtWorker(worker, client, first, item, rpc.recursive),
+            peer_messages.CancelAtWorker(
+                worker, client, first, item, rpc.recursive, rpc.is_implicit
+            ),
         )
     else:
-        node.sender.notify(worker, messages.Interrupt(client, first, item, rpc.recursive))
+        node.sender.notify(
+            worker, messages.Interrupt(client, first, item, rpc.recursive, rpc.is_implicit)
+        )
 
 
 def _cancelled(node: Node, client: bytes, first: int, item: int, name: str) -> None:

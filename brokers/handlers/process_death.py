@@ -23,7 +23,7 @@ from zray.protocol.end_reasons import CRASHED, EXITED, NODE_LOST, NODE_STOPPED, 
 from zray.protocol.ids import ActorId, node_of
 from zray.protocol.limits import WORKER_STARTS_FAILED_MAX
 from zray.protocol.roles import Role
-from zray.store.started_calls import StartedCalls
+from zray.store.started_calls import StartedCalls, killed_in_call
 
 from ..actor_manager.manager import Actor
 from ..processes.jobs import SHARED_WORKER, ends_with, is_actor_id, job_of
@@ -77,6 +77,8 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
             _record_failed_start(node, worker, worker_state, reason)
         if worker_state.had_at_most_once_tasks:
             task_log = node.workers.task_log(worker)
+        if worker.killed and not node.actor_manager.may_restart(process_id):
+            _warn_of_open_calls(node, worker)
         if _has_crashed(worker, worker_state) and _should_record_crash(node, process_id):
             _record_death(
                 node, WORKER_DIED, worker.label, reason, worker=process_id, process=process
@@ -96,6 +98,11 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
         )
     node.peers.drop(process_id)
     node_directory.remove_sockets(node.directory, process_id)
+
+
+def _warn_of_open_calls(node: Node, worker: WorkerProcess) -> None:
+    if node.workers.count_open_calls(worker):
+        node.log_forwarder.warn(job_of(worker.env), killed_in_call(worker.label))
 
 
 def _record_failed_start(

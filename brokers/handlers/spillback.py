@@ -411,7 +411,9 @@ class SpillbackHandlers:
 
     def on_cancel_at_worker(self, _peer: NodeId, message: peer_messages.CancelAtWorker) -> None:
         call = (message.client, message.first, message.item)
-        self._node.sender.notify(message.worker, messages.Interrupt(*call, message.recursive))
+        self._node.sender.notify(
+            message.worker, messages.Interrupt(*call, message.recursive, message.is_implicit)
+        )
 
     def on_kill_worker(self, peer: NodeId, message: peer_messages.KillWorker) -> None:
         self._scheduler.remote_grants.on_end_worker(peer, message.worker)

@@ -400,6 +400,9 @@ class WorkerPool:
         """Return the actor calls that had started in a dead worker, or None if unknown."""
         return self._started_calls.read(worker.region) if self._is_reaped(worker) else None
 
+    def count_open_calls(self, worker: WorkerProcess) -> int:
+        return self._started_calls.count_open_calls(worker.region)
+
     def task_log(self, worker: WorkerProcess) -> AtMostOnceRecord | None:
         """Return a dead worker's log of at-most-once tasks, or None if unknown."""
         return (

@@ -146,6 +146,9 @@ class _Notes:
         self._slots: list[tuple[bytes, bytes]] = []
         self.numbers = self
 
+    def mark_open(self, call, *, is_open):
+        pass
+
     def open(self, actor: bytes, caller: bytes) -> int:
         self._slots.append((actor, caller))
         self[len(self._slots) - 1] = 0

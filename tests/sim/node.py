@@ -279,6 +279,9 @@ class SimWorkers:
     def stop_templates(self, _job: str) -> None:
         return None
 
+    def count_open_calls(self, worker: SimWorkerProcess) -> int:
+        return 0
+
     def started_calls(self, worker: SimWorkerProcess) -> StartedCalls | None:
         result = self.world.processes.get(worker.process)
         assert result is not None

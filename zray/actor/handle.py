@@ -18,6 +18,7 @@ from zray.client.method_signature import ANY, check_arguments, positional_range
 from zray.client.name_lookup import find_actor
 from zray.client.prepared_calls import PreparedCall, Target
 from zray.client.ray_ids import ActorID
+from zray.client.task_context import running_step
 from zray.options.table import MethodOptions
 from zray.protocol import knobs, method_names
 from zray.protocol.codec import convert
@@ -200,6 +201,8 @@ class ActorMethod(CalledWithOptions):
             self._route.has_ended = False  # Another process may have created the actor again.
         recorder, timers = runtime.hooks.recorder, runtime.call_timers
         if recorder is not None and recorder.is_in_actor():
+            if (step := running_step.get()) is not None:
+                step.side_effect = "set a timer"
             return recorder.set_timer((self._weak(), args, kwargs, watched), delay_s, every_s)
         options = (self._returns, self._retries, self._timeout_s)
         target = Target(self._route, self._name, self._call_name, *options)

@@ -43,6 +43,8 @@ _HELLO_OVERHEAD_BYTES = 64 * 1024
 in_worker = False
 in_stepper = False
 """Whether `zray-node replay` is running a call of an actor in this process."""
+replay_step: Callable[[Callable[[], Any]], Any]
+"""Returns the recorded outcome of a step in such a call."""
 before_implicit_init: Callable[[], None] | None = None
 """Raises if a call without a session must not start one."""
 

@@ -107,6 +107,12 @@ class Recorder(Protocol):
     def before_output(self) -> None:
         """Journal the values that the running call has read, before it submits anything."""
 
+    def before_task(self) -> None:
+        """Do as before_output() does, and warn if the running call repeats its tasks."""
+
+    def step_runner(self) -> Callable[[Callable[[], Any]], Any] | None:
+        """Return the function that runs a step of the calling code, if a journal covers that."""
+
     def hold_call(self, route: ActorRoute, /) -> HeldCalls | None:
         """Return the table in which an actor call waits for a commit, or None if it may leave."""
 

@@ -143,7 +143,7 @@ class TaskClient:
         else:
             encoder.add_iterable(items)
         if self._hooks.recorder is not None:
-            self._hooks.recorder.before_output()
+            self._hooks.recorder.before_task()
         batches: list[TaskBatch] = []
         for mode, count, calls, keepalive in encoder.chunks:
             with self._lock:
@@ -163,7 +163,9 @@ class TaskClient:
         return ObjectRefGenerator(self._client, number, self._session.streams.open[number])
 
     @interrupt_safe
-    def cancel(self, ref: ObjectRef[Any], *, force: bool, recursive: bool) -> None:
+    def cancel(
+        self, ref: ObjectRef[Any], *, force: bool, recursive: bool, is_implicit: bool = False
+    ) -> None:
         """Cancel the task or call that produces this ref, through its owner if that is remote."""
         if not isinstance(ref.key, int):
             owner, number = owner_of(ref.key), number_of(ref.key)
@@ -173,7 +175,9 @@ class TaskClient:
                 outbox.message(owner, messages.CancelRequest(number, bool(force), bool(recursive)))
             self._sender.flush()
         elif not self._client.waiter.is_ready(ref.key):
-            self.cancel_number(task_number_of(ref.key), force=force, recursive=recursive)
+            self.cancel_number(
+                task_number_of(ref.key), force=force, recursive=recursive, is_implicit=is_implicit
+            )
 
     def _on_cancel_request(self, number: int, force: bool, recursive: bool) -> None:
         """Handle another process's cancel request, deferred until this message has been handled."""
@@ -185,7 +189,9 @@ class TaskClient:
         self._deferred.add(cancel, returns=0)
 
     @interrupt_safe
-    def cancel_number(self, number: int, *, force: bool = False, recursive: bool) -> None:
+    def cancel_number(
+        self, number: int, *, force: bool = False, recursive: bool, is_implicit: bool = False
+    ) -> None:
         """Cancel a task or call by its number, unless it has finished."""
         if (timer := self._session.timers.get(number)) is not None:
             self.call_timers.cancel(timer)
@@ -213,7 +219,9 @@ class TaskClient:
                 session.actors.fail(route, number, cancelled)
                 session.after_arrival()
             else:
-                session.send_cancel(number, force=force, recursive=recursive)
+                session.send_cancel(
+                    number, force=force, recursive=recursive, is_implicit=is_implicit
+                )
         self._sender.flush()
         if is_done:
             self._connection.wake_waiters()

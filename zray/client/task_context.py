@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from math import inf
+from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol.ids import object_id
@@ -23,6 +25,30 @@ MethodFields = MethodField | list[MethodField]
 stepped_method: ContextVar[MethodFields] = ContextVar("zray_stepped_method", default="")
 """That of the call which `zray-node replay` runs. No worker runs it, so it has no Execution."""
 _NO_ACTOR = ActorSpec()
+
+
+class RunningStep:
+    """One run of the function of a zray.step()."""
+
+    def __init__(self, step_id: str, position: int = 0) -> None:
+        self.id, self.thread = step_id, get_ident()
+        self.position = position
+        """Its number among the steps of its call, or 0 if no journal records it."""
+        self.calls: list[int] = []
+        """The numbers of the actor calls that it has made."""
+        self.side_effect = ""
+        """Something that it has done to its actor, and that its outcome does not bring back."""
+
+
+running_step: ContextVar[RunningStep | None] = ContextVar("zray_step", default=None)
+
+
+def step_of(execution: Execution | None) -> RunningStep | None:
+    """Return the step of the calling code. The threads of a pool have no context variables."""
+    step = running_step.get()
+    if step is None and execution is not None and (plain := execution.step) is not None:
+        return None if plain.thread == get_ident() else plain
+    return step
 
 
 class ExecutionInfo:
@@ -109,7 +135,7 @@ class Execution:
         "origins",
         *("cancelled", "children", "submitter", "exit_request", "name", "number", "info"),
         *("children_to_cancel", "deadline", "started_at", "task", "thread", "values", "method"),
-        "__weakref__",
+        *("abandoned_at", "step", "__weakref__"),
     )
     children_to_cancel: list[int]
     """The children that had been submitted when the execution was cancelled."""
@@ -129,6 +155,10 @@ class Execution:
         self.children: list[int] | None = None
         self.deadline: float | None = None
         """The time.monotonic() at which the running task or call expires."""
+        self.abandoned_at = inf
+        """Replaces the deadline of a call that outlives its caller. No other work inherits it."""
+        self.step: RunningStep | None = None
+        """The step whose plain function is running."""
         self.values: list[Any] | None = None
         """In a map, the results of the earlier items. ``number`` is then that of the first item."""
         self.thread = 0
@@ -155,11 +185,11 @@ class Execution:
         self.children_to_cancel = list(self.children or ())
         self.cancelled = number
 
-    def cancel_task(self) -> None:
-        """Raise CancelledError in an async method (any thread)."""
+    def cancel_task(self, is_still_due: Callable[[], bool] = lambda: True) -> None:
+        """Raise CancelledError in an async method (any thread). Its loop asks `is_still_due`."""
         if (task := self.task) is not None:
             with suppress(RuntimeError):  # The loop is closed, so the task cannot continue.
-                task.get_loop().call_soon_threadsafe(task.cancel)
+                task.get_loop().call_soon_threadsafe(lambda: is_still_due() and task.cancel())
 
     @property
     def is_cancelled(self) -> bool:

@@ -170,7 +170,7 @@ class Admission:
             awaited = {task_number_of(key) for key in self._session.callbacks if type(key) is int}
             numbers = sorted(awaited & self._session.actors.by_number.keys())
         for number in numbers:
-            self._runtime.tasks.cancel_number(number, recursive=True)
+            self._runtime.tasks.cancel_number(number, recursive=True, is_implicit=True)
 
     def fail_unfinished(self, error: errors.ZrayError) -> None:
         """Make `error` the outcome of all unfinished calls, and notify every waiter."""

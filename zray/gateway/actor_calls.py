@@ -174,7 +174,12 @@ class ActorCalls:
         assert call.method is not None
         runtime = call.method.handle._runtime
         if runtime.connection.node_died is None:
-            runtime.tasks.cancel(_first_ref(result), force=False, recursive=True)
+            runtime.tasks.cancel(
+                _first_ref(result),
+                force=False,
+                recursive=True,
+                is_implicit=not call.is_cancelled_by_client,
+            )
         if isinstance(result, ObjectRefGenerator):
             self._drop_stream(call, result)
 

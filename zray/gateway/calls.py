@@ -367,6 +367,7 @@ class Gateway:
         if version == VERSION and len(rest) == 2 and not rest[1]:
             call = client.calls.get(key_of(tuple(frames[: offset + 2])))
             if call is not None:  # Otherwise its reply has been queued already.
+                call.is_cancelled_by_client = True
                 self._cancel(call)
         elif version != VERSION and version.startswith(FAMILY) and rest:
             error = errors.RemoteProtocolError(

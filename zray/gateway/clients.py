@@ -178,7 +178,7 @@ class Call:
 
     __slots__ = (
         *("callee", "client", "expires_at", "head", "is_cancelled", "is_stream", "key"),
-        *("lookups_before", "method"),
+        *("is_cancelled_by_client", "lookups_before", "method"),
     )
     lookups_before: int
     """The number of lookups that had begun when the call arrived. Only a call that is held or has
@@ -189,7 +189,7 @@ class Call:
         self.head = head
         self.key = key_of(head)
         self.method = method
-        self.is_cancelled = False
+        self.is_cancelled = self.is_cancelled_by_client = False
         self.is_stream = False
         self.callee: Hashable = None
         """Its key in Client.callees, if it has one."""

@@ -713,7 +713,8 @@ class Cancel(Rpc, tag=51):
     """Cancels a task of the sender.
 
     worker is the leased worker that has the task, or null if the node has it. name is used in the
-    error.
+    error. is_implicit means that a deadline has passed or the caller is leaving, and no program has
+    asked for the cancellation.
     """
 
     worker: ProcessId | None
@@ -722,6 +723,7 @@ class Cancel(Rpc, tag=51):
     force: bool
     recursive: bool
     name: str
+    is_implicit: bool = False
 
 
 class StealReply(Rpc, tag=52):
@@ -1228,6 +1230,7 @@ class Interrupt(Control, tag=83):
     first: Count
     item: Count
     recursive: bool
+    is_implicit: bool = False
 
 
 class Superseded(Control, tag=91):

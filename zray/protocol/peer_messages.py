@@ -378,6 +378,7 @@ class CancelAtWorker(PeerMessage, tag=159):
     first: Count
     item: Count
     recursive: bool
+    is_implicit: bool = False
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
         return node_of(self.worker) in receiver and node_of(self.client) in sender

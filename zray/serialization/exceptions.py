@@ -49,7 +49,7 @@ def encode_exception(error: BaseException, *, where: str, pid: int = 0, node_id:
     if isinstance(error, TaskError) and isinstance(error.cause, TaskCancelledError):
         error = error.cause  # The caller wraps it in a TaskError again.
     if isinstance(error, ZrayError) and not isinstance(error, TaskError):
-        system, reason = _encode_chain(error)
+        system, reason = encode_chain(error)
         if system:
             return pickle.dumps((_VERSION, where, system, None, ""), 5)
         error = _unpicklable_substitute(error, reason)
@@ -60,7 +60,7 @@ def encode_exception(error: BaseException, *, where: str, pid: int = 0, node_id:
     chain: list[tuple[bool, bytes]] = []
     reason = ""
     if report.cause is not None:
-        chain, reason = _encode_chain(report.cause)
+        chain, reason = encode_chain(report.cause)
     return pickle.dumps((_VERSION, where, chain, (*fields,), reason), 5)
 
 
@@ -83,7 +83,7 @@ def decode_exception(data: bytes | memoryview) -> BaseException:
         )
     cause: BaseException | None = None
     try:
-        cause = _decode_chain(chain)
+        cause = decode_chain(chain)
     except (SerializationError, OutOfMemoryError) as error:
         reason = str(error)
     if fields is None:
@@ -118,7 +118,7 @@ def report_of(data: bytes | memoryview) -> ZrayError:
     try:
         _version, where, chain, fields, _reason = pickle.loads(data)
         if fields is None:  # One of zray's own errors, whose causes may be user exceptions.
-            own = _decode_chain(chain[:1])
+            own = decode_chain(chain[:1])
             return own if isinstance(own, ZrayError) else ZrayError(f"{where} failed")
         summary, function_name, text, pid, node_id, *_rest = fields
     except Exception as error:
@@ -145,7 +145,7 @@ def _rest_of_message(error: BaseException) -> str:
     return text.removeprefix(text.splitlines()[0]) if text else ""
 
 
-def _encode_chain(error: BaseException) -> tuple[list[tuple[bool, bytes]], str]:
+def encode_chain(error: BaseException) -> tuple[list[tuple[bool, bytes]], str]:
     """Pickle an exception and its chain, as (is a __cause__ and not a __context__, bytes) pairs.
 
     If the first exception cannot be pickled, return an empty chain and the reason. A later one that
@@ -187,7 +187,7 @@ def _encode_one(error: BaseException) -> bytes:
     return dump_exception(error)
 
 
-def _decode_chain(chain: list[tuple[bool, bytes]]) -> BaseException | None:
+def decode_chain(chain: list[tuple[bool, bytes]]) -> BaseException | None:
     """Unpickle the exceptions and chain them; return None for an empty chain."""
     from . import blob  # A node encodes errors and never decodes one, so it starts without this.
 

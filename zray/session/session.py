@@ -287,9 +287,11 @@ class Session:
         self.after_arrival()
         return True
 
-    def send_cancel(self, number: int, *, force: bool, recursive: bool) -> None:
+    def send_cancel(
+        self, number: int, *, force: bool, recursive: bool, is_implicit: bool = False
+    ) -> None:
         """Have the node cancel a task or call that has been sent."""
-        options = (force, recursive, self.name_of(number))
+        options = (force, recursive, self.name_of(number), is_implicit)
         if (route := self.actors.by_number.get(number)) is not None:
             self.outbox.call(messages.Cancel(route.process, number, 0, *options))
         elif (batch := self.tasks.batch_of(number)) is not None:
@@ -311,7 +313,7 @@ class Session:
         # An actor on this node skips the call by itself, and can't interrupt an ordinary method.
         if route is None or (route.process is not None and not self._expires_alone(route, number)):
             # Not recursive: the children have inherited the deadline, unless they must not.
-            self.send_cancel(number, force=False, recursive=False)
+            self.send_cancel(number, force=False, recursive=False, is_implicit=True)
         if route is not None:
             self.actors.fail(route, number, error)
         elif (batch := self.tasks.batch_of(number)) is not None:

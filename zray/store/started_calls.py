@@ -14,6 +14,7 @@ from __future__ import annotations
 import mmap
 import os
 import struct
+import sys
 
 from zray.protocol import knobs
 from zray.protocol.at_most_once import AtMostOnceRecord
@@ -33,12 +34,19 @@ _ENTRY = struct.Struct("=16s8sQ")
 _ENTRIES_MAX = knobs.raises(_CALLS_BYTES // _ENTRY.size)
 """The same limit for the pairs of an actor and a caller in one worker."""
 _WORDS = _ENTRY.size // 8
-_COUNT, _OVERFLOW, _DUMMY_SLOT = 0, 1, 2
-"""The words of the header entry: the number of entries, the number of pairs without an entry, and
-a dummy slot for their calls."""
+_COUNT, _OVERFLOW, _DUMMY_SLOT, _OPEN_CALLS = 0, 1, 2, 3
+"""The words of the header entry: the number of entries, the number of pairs without an entry, a
+dummy slot for their calls, and the number of running calls that outlive their callers."""
 
 StartedCalls = dict[bytes, dict[bytes, int]]
 """The highest number of a call that has started, by actor and caller."""
+
+
+def killed_in_call(actor: str) -> str:
+    return (
+        f"zray: {actor} was killed in a method whose calls to journaled actors and whose steps"
+        " stand. That method finishes only if the actor restarts or resumes"
+    )
 
 
 class StartedCallsFile:
@@ -71,6 +79,13 @@ class StartedCallsFile:
             callers = started.setdefault(actor, {})
             callers[caller] = max(number, callers.get(caller, 0))
         return started
+
+    def count_open_calls(self, region: int) -> int:
+        """Return the number of a dead worker's calls that had called journaled actors or steps."""
+        if region < 0:
+            return 0
+        data = os.pread(self.descriptor, 8, region * REGION_BYTES + 8 * _OPEN_CALLS)
+        return int.from_bytes(data, sys.byteorder)
 
     def read_at_most_once(self, region: int) -> AtMostOnceRecord | None:
         """Return a dead worker's record of at-most-once tasks, or None if it had no region."""
@@ -119,6 +134,12 @@ class StartedCallsWriter:
         self.tasks = AtMostOnceWriter(self._mapping, _CALLS_BYTES)
         self._count = 0
         self._unused: list[int] = []
+        self._open_calls: set[int] = set()
+
+    def mark_open(self, call: object, *, is_open: bool) -> None:
+        """Record whether a kill of this worker would cut a call in half."""
+        (self._open_calls.add if is_open else self._open_calls.discard)(id(call))
+        self.numbers[_OPEN_CALLS] = len(self._open_calls)
 
     def open(self, actor: bytes, caller: bytes) -> int:
         """Return the index in ``numbers`` for the calls from one caller to one actor."""

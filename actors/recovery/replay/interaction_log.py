@@ -41,11 +41,13 @@ from zray.refs import ObjectRef, restore
 from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute
 
+from ... import current_task
 from ...execution_context import ExecutionContext
 from .. import put_checksums
 from ..call_log import CallLog
 from ..object_archive import Ref
 from ..outgoing_calls import OutgoingCalls
+from ..steps import Steps, refuse_thread
 from ..timer_table import TIMER_LABEL, TimerTable
 from .determinants import DeterminantLog
 
@@ -70,13 +72,14 @@ class InteractionLog:
         timers: TimerTable,
         *,
         is_actor_thread: Callable[[], bool],
+        new_steps: Callable[[], Steps],
         after_wait: Callable[[], None],
     ) -> None:
         self._runtime, self._values = context.runtime, context.values
         self._log, self._pins, self._tracker = log, log.pins, log.interactions
         self._determinants, self._outgoing, self._archive = determinants, outgoing, log.archive
         self._is_actor_thread, self._after_wait = is_actor_thread, after_wait
-        self._timers = timers
+        self._timers, self._new_steps = timers, new_steps
         self.is_paused = False
         """Nothing is journaled, for example while an interaction is in progress."""
         self.answered: set[ObjectId] = set()
@@ -112,7 +115,7 @@ class InteractionLog:
     # -- The Recorder protocol -------------------------------------------------------------------
 
     def is_recording(self) -> bool:
-        return self._log.is_replayed and self.is_in_call()
+        return self._log.is_replayed and self.is_in_call() and current_task.step() is None
 
     def is_in_call(self) -> bool:
         is_running = self._pins.is_replaying or self._log.commits.is_in_call
@@ -122,8 +125,29 @@ class InteractionLog:
         if self._log.commits.is_in_call and self._is_actor_thread():
             self._outgoing.attempts.before_output()
 
+    def before_task(self) -> None:
+        if self._log.commits.is_in_call and self._is_actor_thread():
+            attempts = self._outgoing.attempts
+            attempts.before_output()
+            if attempts.add_task():
+                attempts.write_unlogged()  # A warning is not worth a wait for the replica.
+
+    def step_runner(self) -> Callable[[Callable[[], Any]], Any] | None:
+        if current_task.is_background() or not self._outgoing.is_journaled:
+            return None
+        if not self._is_actor_thread():
+            refuse_thread()
+        attempts = self._outgoing.attempts
+        is_in_init = self.is_in_actor() and not attempts.call.number
+        if not (self.is_in_call() or is_in_init):
+            return None
+        attempts.run_step = attempts.run_step or self._new_steps().run
+        return attempts.run_step
+
     def hold_call(self, _route: ActorRoute, /) -> None:
         self.before_output()
+        if (step := current_task.step()) is not None:
+            step.calls.append(self._runtime.session.tasks.next_number)
 
     def track(self, ref: Ref) -> None:
         if (nested := self._archive.nested.get(get_ident())) is not None:
@@ -188,6 +212,8 @@ class InteractionLog:
 
     def observe(self, label: str, read: Callable[[], Any]) -> Any:
         attempts = self._outgoing.attempts
+        if (step := current_task.step()) is not None:
+            return attempts.read(f"{label} in step {step.position}", read)
         if not self._log.is_replayed:
             return attempts.read(label, read)
         if self._earlier[label]:

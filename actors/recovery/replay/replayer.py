@@ -24,6 +24,7 @@ from ...values import encode_result
 from ..attempts import POISON_CRASHES, call_id_of
 from ..checksums import ChecksummedValues
 from ..reply_log import DEFERRED
+from ..step_values import keep_code
 
 if TYPE_CHECKING:
     from ...execution_context import ExecutionContext
@@ -69,6 +70,7 @@ class Replayer:
         """Blame the last incarnation's death on its running call. Raise if a replay keeps dying."""
         crash, attempts = self._commits.crash, self._parts.attempts
         attempts.earlier.load(self._contents.attempt_records)
+        keep_code(attempts.earlier.values())
         is_restarted = instance.info.is_restarted
         # An actor that can always restart has ended with its program, which is no call's fault.
         if crash.is_excused or not (is_restarted or instance.spec.max_restarts >= 0):
@@ -128,8 +130,8 @@ class Replayer:
         are_new = [instance.mailbox.admit(each, is_replayed=True) for each in members_of(call)]
         if logged.is_cancelled and not any(are_new):
             return False  # It was a duplicate.
-        if parts.attempts.earlier and not logged.is_cancelled:
-            parts.attempts.earlier.pop(call_id_of(call), None)
+        if not logged.is_cancelled:
+            parts.attempts.begin_replay(call)
         if logged.is_cancelled or call.target.name in _UNREPLAYED:
             for each in members_of(call):
                 if (entry := deduplicator.entry_of(each)) is None:
@@ -157,8 +159,8 @@ class Replayer:
         reason = f"call {sequence}, of {label}, returned a different result during replay"
         return self._error(
             f"can't be recovered: {reason}. Its state depends on something that is not"
-            " recorded, such as datetime.now(), files or the network: use"
-            f' recovery="state" for such a class{self._way_forward()}',
+            " recorded, such as datetime.now(), files or the network: read it in zray.step(), or"
+            f' use recovery="state" for such a class{self._way_forward()}',
             reason,
         )
 

@@ -20,6 +20,7 @@ from zray.compat import legacy_checkpoint
 from zray.journal.journal_reader import JournalContents, JournaledCall
 from zray.protocol.method_names import name_of
 from zray.serialization import bindings, stored_code
+from zray.serialization.instance_state import StateCodec
 from zray.serialization.start_hook import run_start_hook
 
 from ...actor_call import ActorCall
@@ -28,7 +29,10 @@ from ...methods.instance import SYSTEM_METHODS, TIMER_METHODS
 from ...methods.versions import ClassVersion
 from ...values import ValueIO
 from .. import recorded_clocks, rng_state
+from ..attempts import Attempts, AttemptTable, call_id_of
 from ..checksums import checksum_of, checksum_of_error
+from ..step_table import CANCELLED
+from ..step_values import decode_outcome, name_of_step
 
 
 class ReplayStep(Struct):
@@ -77,11 +81,15 @@ class Stepper:
         self.value: Any = None
         """The instance in its state after the last step."""
         self._determinants: deque[Any] = deque()
+        self._attempts = AttemptTable()
+        self._steps = Attempts(0).steps
+        self._codec: StateCodec
 
     def __iter__(self) -> Iterator[ReplayStep]:
         recorded_clocks.install(
             self._read_determinant, lambda: global_state.in_stepper, lambda: None
         )
+        global_state.replay_step = self._replay_step
         segments = [*self._segments]
         stored_code.provide(segments[-1].code)
         if not segments[0].class_id:  # The journal has been truncated.
@@ -89,6 +97,9 @@ class Stepper:
         if not segments or not (segments[0].class_id or segments[0].origin):
             raise errors.ReplayError("the journal no longer names the actor's class")
         for segment, following in zip(segments, [*segments[1:], None], strict=True):
+            self._attempts = AttemptTable()
+            self._attempts.load(segment.attempt_records)
+            self._steps, self._codec = self._attempts[0].steps, self._version_of(segment).codec
             if segment.checkpoint is None:
                 yield self._create(segment)
             else:
@@ -117,6 +128,22 @@ class Stepper:
 
     def _read_determinant(self, _name: str, source: Callable[[], Any]) -> Any:
         return self._determinants.popleft() if self._determinants else source()
+
+    def _replay_step(self, call: Callable[[], Any]) -> Any:
+        """Return the next outcome of a function. Changed code may pass it other arguments."""
+        name, starts, ends = name_of_step(call), self._steps.starts, self._steps.ends
+        own = (each.position for each in starts.values() if each.name == name and not each.outer)
+        end = next((ends.pop(each) for each in own if each in ends), None)
+        if end is None or end.kind == CANCELLED:
+            raise errors.ReplayError(f"the journal has no outcome of the step {name}")
+        if end.generators:
+            rng_state.load_rng_state(end.generators)
+        deliver = decode_outcome(end, self._codec)
+
+        async def deliver_later() -> Any:
+            return deliver()
+
+        return deliver_later() if end.is_awaited else deliver()
 
     def _create(self, segment: JournalContents) -> ReplayStep:
         cls = self._version_of(segment).cls
@@ -164,7 +191,7 @@ class Stepper:
             getattr(self.value, step.method),
         )
         loaded = [self._values.load_arguments(each.arguments) for each in members_of(logged)]
-        returns = logged.returns
+        returns, self._steps = logged.returns, self._attempts[call_id_of(logged)].steps
         step.args, step.kwargs = columns_of(method, loaded) if returns == BATCHED else loaded[0]
         fields = [each.method for each in members_of(logged)]
         token = stepped_method.set(fields if returns == BATCHED else logged.method)

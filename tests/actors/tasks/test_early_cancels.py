@@ -25,7 +25,7 @@ def busy_host(told: list[tuple[int, int]]) -> Any:
     host._early_cancels, host._expected_tasks = callers.early_cancels, []
     host.interrupts = SimpleNamespace(running=None, request=lambda _client, _number: None)
     host.dispatcher = SimpleNamespace(
-        cancel=lambda client, number, _recursive: callers.cancel_early(client, number, 0.0)
+        cancel=lambda client, number, *_options: callers.cancel_early(client, number, 0.0)
     )
     host.tasks = SimpleNamespace(cancel_waiting=lambda work, item: told.append((work.first, item)))
     host.runtime = SimpleNamespace(

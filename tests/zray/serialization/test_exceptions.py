@@ -388,7 +388,7 @@ def test_a_nested_exception_that_loses_its_cause_has_a_note() -> None:
 def test_a_long_message_is_truncated_for_a_caller_that_lacks_the_class(monkeypatch: Any) -> None:
     data = encode_exception(ValueError("first\nsecond line"), where="f")
     monkeypatch.setattr(
-        "zray.serialization.exceptions._decode_chain", Mock(side_effect=SerializationError("no"))
+        "zray.serialization.exceptions.decode_chain", Mock(side_effect=SerializationError("no"))
     )
     assert "first\nsecon…" in decode_exception(data).summary
 

@@ -1,0 +1,337 @@
+"""Runs the steps of a call, and journals their outcomes: the I/O layer of step_table.py.
+
+A step is an output that the SyncGate never sees. So it waits for the disk and the replica itself:
+before its function runs, so that a repeat has the same id, and again before it returns. An async
+step lets its loop run between the record and that wait, so that concurrent steps share it.
+
+Nothing that the function reads is recorded. Its calls to journaled actors have their own lanes and
+sequences, because a repeat that skips the step does not make them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import types
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Container, Generator
+from contextlib import contextmanager
+from hashlib import blake2b
+from heapq import heappop, heappush
+from typing import Any, NamedTuple, NoReturn
+
+from zray import errors
+from zray.client.task_context import RunningStep
+from zray.interrupts.reentrancy import calls_user_code
+from zray.protocol.packing import packb
+from zray.serialization.blob import PLAIN
+from zray.serialization.instance_state import StateCodec
+from zray.steps import inside, run_unrecorded
+
+from .. import current_task
+from ..execution_context import ExecutionContext
+from ..method_warnings import warn_once
+from .attempt_log import AttemptLog
+from .recorded_clocks import monotonic as _now
+from .step_table import CANCELLED, RAISED, RETRIED, RETURNED, End, Start
+from .step_values import ChangeWatch, decode_outcome, encode_error, inputs_of, name_of_step
+
+_SETTLE_ITERATIONS = 10
+"""The iterations of the loop in which one repeated outcome reaches its waiters before the next."""
+_CANCEL_SLACK_S = 10.0
+"""A repeat gets this much more time than the first attempt to cancel a step again."""
+_CODEC = RunningStep("", position=-1)
+"""Pickling may import modules that read the clocks, which only one of two attempts does."""
+
+
+class State(NamedTuple):
+    """The instance whose method takes a step. It is None in __init__."""
+
+    value: Any
+    transient: Container[str]
+    codec: StateCodec
+
+
+class _Run(NamedTuple):
+    start: Start
+    step: RunningStep
+    generators: bytes
+    inputs: list[Any]
+
+
+class Steps(ABC):
+    """The steps of one call. A single actor and a key each supply their journal."""
+
+    def __init__(self, context: ExecutionContext, log: AttemptLog, parent_id: bytes) -> None:
+        self._context, self._log, self._attempts = context, log, log.running
+        self._parent_id, self._call, self._label = parent_id, log.call, log.label
+        self._execution = current_task.current()
+        self._order = _CompletionOrder()
+        self._failed: tuple[int, int] | None = None
+        """The position of the latest step and the id() of its exception, if it has raised."""
+        self._call.before_retry = self.before_retry
+
+    @abstractmethod
+    def _state(self) -> State: ...
+
+    @abstractmethod
+    def _is_in_call(self) -> bool:
+        """Return False after the call has ended, which an asyncio task may outlive."""
+
+    @abstractmethod
+    def _write(self, step: RunningStep | None) -> Callable[[], None]:
+        """Journal the call and its new entries. Return the wait for the disk and the replica."""
+
+    @abstractmethod
+    def _dump_generators(self) -> bytes: ...
+
+    @abstractmethod
+    def _load_generators(self, state: bytes) -> None: ...
+
+    # -- One step --------------------------------------------------------------------------------
+
+    @calls_user_code
+    def run(self, call: Callable[[], Any]) -> Any:
+        """Return the outcome of a step, or a coroutine that does."""
+        if inspect.iscoroutinefunction(call):
+            return self._run_async(call, None)
+        start = self._begin(call)
+        if (end := self._attempts.steps.ends.get(start.position)) is not None:
+            return self._run_async(call, start) if end.is_awaited else self._repeat(start, end)
+        self._write(None)()
+        run = self._new_run(start, call)
+        try:
+            with inside(run.step), self._watching(run):
+                value = call()
+            # A lambda or a decorator may hide an async function.
+            if inspect.iscoroutine(value) or (inspect.isawaitable(value) and _has_loop()):
+                return self._await(run, lambda: value)
+            data = self._encode(start, value)
+        except Exception as error:
+            self._end(run, RAISED, self._encode_error(start, error), is_awaited=False)()
+            raise
+        self._end(run, RETURNED, data, is_awaited=False)()
+        return value
+
+    @calls_user_code
+    async def _run_async(self, call: Callable[[], Any], start: Start | None) -> Any:
+        if start is None and not self._is_in_call():
+            return await run_unrecorded(call)
+        start, table = start or self._begin(call), self._attempts.steps
+        end = table.ends.get(start.position)
+        if end is not None or self._order.is_busy:
+            await self._order.turn(table.rank(start.position))
+        if end is not None and end.kind != CANCELLED:
+            return self._repeat(start, end)
+        if end is not None:  # The method's own timeout or race will cancel it again.
+            await asyncio.sleep(end.elapsed_s + _CANCEL_SLACK_S)
+        wait = self._write(None) if self._is_in_call() else None
+        return await self._await(self._new_run(start, call), call, wait)
+
+    @calls_user_code
+    async def _await(
+        self, run: _Run, call: Callable[[], Awaitable[Any]], wait: Callable[[], None] | None = None
+    ) -> Any:
+        try:
+            if wait is not None:
+                await _share(wait)
+            with inside(run.step):
+                value = await self._watched(run, call())
+            data = self._encode(run.start, value)
+        except asyncio.CancelledError:
+            if not self._call.is_cancelled:
+                self._end(run, CANCELLED, b"", is_awaited=True)
+            raise
+        except Exception as error:
+            data = self._encode_error(run.start, error)
+            await _share(self._end(run, RAISED, data, is_awaited=True))
+            raise
+        await _share(self._end(run, RETURNED, data, is_awaited=True))
+        return value
+
+    def _begin(self, call: Callable[[], Any]) -> Start:
+        self._log.refuse(self._attempts.refusal)
+        value, transient, _codec = self._state()
+        attributes = getattr(value, "__dict__", {})
+        resources = (value, *(each for name, each in attributes.items() if name in transient))
+        opaque = {id(each) for each in resources if type(each) not in PLAIN}
+        fingerprint = self._context.fingerprints.of(inputs_of(call), opaque=opaque)
+        outer = current_task.step()
+        start = self._attempts.steps.begin(
+            name_of_step(call), fingerprint, current_task.branch(), outer.position if outer else 0
+        )
+        if isinstance(start, str):
+            self._refuse(start)
+        self._failed = None
+        self._log.outlive_caller(self._call)
+        return start
+
+    def _new_run(self, start: Start, call: Callable[[], Any]) -> _Run:
+        identity = packb((self._parent_id, start.position, start.fingerprint))
+        step = RunningStep(blake2b(identity, digest_size=16).hexdigest(), start.position)
+        return _Run(start, step, self._dump_generators(), inputs_of(call))
+
+    def _end(self, run: _Run, kind: int, data: bytes, *, is_awaited: bool) -> Callable[[], None]:
+        if not self._is_in_call() or self._context.exiting is not None:
+            return lambda: None
+        start, step, before, _inputs = run
+        self._check_side_effects(start, step)
+        generators = b"" if (after := self._dump_generators()) == before else after
+        elapsed_s = _now() - self._execution.started_at if self._execution else 0.0
+        self._attempts.steps.end(
+            End(kind, start.position, data, is_awaited, generators, step.side_effect, elapsed_s)
+        )
+        if kind == CANCELLED:
+            self._context.runtime.hooks.on_unreplayable()  # A replay would have to wait as long.
+        elif not start.outer:
+            self._attempts.crashes = 0  # A call that makes progress is no poison.
+        return self._write(step)
+
+    def _repeat(self, start: Start, end: End) -> Any:
+        if end.side_effect:
+            self._refuse(f"skipped the step {start.name}, which had {end.side_effect}")
+        try:
+            with inside(_CODEC):
+                deliver = decode_outcome(end, self._state().codec)
+                if end.generators:
+                    self._load_generators(end.generators)
+        except Exception as error:  # The method must not take it for the step's own.
+            self._refuse(f"failed to load the outcome of the step {start.name} ({error!r})")
+        try:
+            return deliver()
+        except Exception as error:
+            self._failed = start.position, id(error)
+            raise
+
+    def _refuse(self, difference: str) -> NoReturn:
+        self._log.refuse(difference)
+        raise AssertionError
+
+    def before_retry(self, error: BaseException, is_in_place: bool) -> None:
+        """Let a step run again if the method is retried for its exception, and has taken no other.
+
+        Args:
+            is_in_place: the retry is one for retry_exceptions, which is no new attempt otherwise.
+        """
+        if not self._is_in_call():
+            return
+        position, error_id = self._failed or (0, 0)
+        if error_id in map(id, (error, error.__cause__, error.__context__)):
+            self._attempts.steps.end(End(RETRIED, position))
+            self._write(None)
+        if is_in_place:
+            self._attempts.rewind_steps()
+            self._context.runtime.hooks.on_unreplayable()
+
+    # -- Outcomes --------------------------------------------------------------------------------
+
+    def _encode(self, start: Start, value: Any) -> bytes:
+        with inside(_CODEC):
+            encoded = self._state().codec.dumps(value)
+        if not all(map(self._context.runtime.actors.has_address, encoded.refs)):
+            raise errors.SerializationError(
+                f"the result of the step {start.name} has an ObjectRef, or the handle of an actor"
+                " that is not durable, which a crash may end: wait for the value inside the step"
+            )
+        return b"".join(encoded.parts)
+
+    def _encode_error(self, start: Start, error: Exception) -> bytes:
+        self._failed = start.position, id(error)
+        with inside(_CODEC):
+            return encode_error(error)
+
+    # -- Side effects ----------------------------------------------------------------------------
+
+    @contextmanager
+    def _watching(self, run: _Run) -> Generator[None]:
+        """Run a step's own code, up to its end or its next await."""
+        value, transient, _codec = self._state()
+        watch, execution = ChangeWatch(value, transient, run.inputs), self._execution
+        assert execution is not None
+        outer, execution.step = execution.step, run.step
+        try:
+            yield
+        finally:
+            execution.step = outer
+            if name := watch.changed():
+                run.step.side_effect = f"changed {name}"
+
+    @calls_user_code
+    @types.coroutine
+    def _watched(self, run: _Run, awaitable: Awaitable[Any]) -> Generator[Any, Any, Any]:
+        """Do as `await` does. The method's other tasks may change the actor in between."""
+        iterator, error = awaitable.__await__(), None
+        while True:
+            with self._watching(run):
+                try:
+                    future = next(iterator) if error is None else iterator.throw(error)
+                except StopIteration as end:
+                    return end.value
+            try:
+                error = yield future
+            except BaseException as thrown:
+                error = thrown
+
+    def _check_side_effects(self, start: Start, step: RunningStep) -> None:
+        routes = map(self._context.runtime.session.actors.by_number.get, step.calls)
+        if any(route is not None and route.is_journaled for route in routes):
+            step.side_effect = "called a journaled actor without waiting for the reply"
+        if not step.side_effect:
+            return
+        if (outer := current_task.step()) is not None:
+            outer.side_effect = step.side_effect
+        self._context.runtime.hooks.on_unreplayable()
+        warn_once(
+            f"the step {start.name} of {self._label} has {step.side_effect}. A repeat after a crash"
+            " would skip that, so it would raise CallRecoveryError. Do that outside the step"
+        )
+
+
+def refuse_thread() -> NoReturn:
+    raise errors.UserError(
+        "only the thread of a journaled method can call zray.step(): use"
+        " `await zray.step(asyncio.to_thread, function)`, or start the threads inside one step"
+    )
+
+
+def _has_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+async def _share(wait: Callable[[], None]) -> None:
+    await asyncio.sleep(0)
+    wait()
+
+
+class _CompletionOrder:
+    """Lets the waiting steps of a repeat go on in their first order, so that a race ends alike."""
+
+    def __init__(self) -> None:
+        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._waiting)
+
+    async def turn(self, rank: int) -> None:
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop or not self._waiting:  # A plain method may run several loops.
+            self._loop, self._waiting = loop, []
+            loop.call_soon(self._release, _SETTLE_ITERATIONS)
+        future = loop.create_future()
+        heappush(self._waiting, (rank, id(future), future))
+        await future
+
+    def _release(self, iterations: int) -> None:
+        if not iterations and self._waiting:
+            _rank, _id, future = heappop(self._waiting)
+            if not future.done():
+                future.set_result(None)
+        if self._waiting:
+            following = iterations - 1 if iterations else _SETTLE_ITERATIONS
+            asyncio.get_running_loop().call_soon(self._release, following)

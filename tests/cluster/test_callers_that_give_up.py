@@ -1,0 +1,120 @@
+"""Tests that a journaled method with effects runs to its end without its caller."""
+
+import asyncio
+import itertools
+
+import pytest
+
+import zray
+from tests.cluster.durable_methods import ASYNC, PLAIN, Stderr, World, create, get
+from tests.waiting import wait_until
+from zray.errors import DeadlineExceededError, TaskCancelledError
+
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.slow]
+TIMEOUT_S = 1.0
+
+
+@pytest.fixture
+def world(tmp_path):
+    return World(tmp_path)
+
+
+@zray.remote(num_cpus=0)
+def gated(world):
+    world.block("expired")
+    return "task"
+
+
+def expire(actor, world, body, *args):
+    """Return the actor's rows after a call that has outlasted its deadline."""
+    get(actor.read.remote())
+    with pytest.raises(DeadlineExceededError):
+        get(actor.run.options(timeout=TIMEOUT_S).remote(body, *args))
+    # The node has passed the cancellation on before it starts another worker.
+    get(create("state").read.remote())
+    world.mark("expired")
+    return get(actor.read.remote())
+
+
+@ASYNC
+@pytest.mark.parametrize("effect", ["call", "one-way call", "step"])
+def test_an_async_method_and_its_work_outlast_the_deadline(kind, effect, world):
+    async def body(_self, stock):
+        before = [gated.remote(world), *gated.map([world])]
+        if effect == "call":
+            await stock.run.remote(lambda _stock: world.block("expired"))
+        elif effect == "step":
+            await zray.step(asyncio.sleep, 0)
+        else:
+            stock.add.remote(1)
+        return [*await asyncio.gather(*before, gated.remote(world)), await gated.remote(world)]
+
+    assert expire(create(kind), world, body, create("key")) == [["task"] * 4]
+
+
+@PLAIN
+def test_the_work_of_a_plain_method_expires_only_by_its_own_timeout(kind, world):
+    def body(_self, stock):
+        before = gated.remote(world)
+        zray.get(stock.add.remote(1))
+        with pytest.raises(DeadlineExceededError):
+            zray.get(gated.options(timeout=0.01).remote(World(world.folder / "none")))
+        return zray.get([before, gated.remote(world)]), zray.get_runtime_context().is_canceled()
+
+    assert expire(create(kind), world, body, create("state")) == [(["task"] * 2, True)]
+
+
+@ASYNC
+def test_a_deadline_that_has_not_interrupted_the_method_yet_is_revoked(kind, world):
+    async def body(_self, stock):
+        world.block("expired")
+        return await stock.add.remote(1), await gated.remote(world)
+
+    assert expire(create(kind), world, body, create("state")) == [(1, "task")]
+
+
+@ASYNC
+def test_an_async_method_without_effects_still_stops(kind, world):
+    assert expire(create(kind), world, lambda _self: world.reach("never")) == []
+
+
+@PLAIN
+def test_the_map_of_a_method_without_effects_still_expires(kind, world):
+    never = World(world.folder / "none")
+    assert expire(create(kind), world, lambda _self: zray.get(gated.map([never] * 2))) == []
+
+
+@ASYNC
+@pytest.mark.parametrize("how", ["cancel", "kill"])
+@pytest.mark.parametrize("effect", ["call", "step"])
+def test_an_explicit_end_stops_the_method_and_warns(kind, how, effect, world, capfd):
+    async def body(_self, stock):
+        await (stock.add.remote(1) if effect == "call" else zray.step(asyncio.sleep, 0))
+        world.mark("begun")
+        await world.reach("never")
+
+    actor, stderr = create(kind), Stderr(capfd)
+    ref = actor.run.options(timeout=600).remote(body, create("state"))
+    wait_until(lambda: world.has("begun"))
+    zray.cancel(ref, recursive=False) if how == "cancel" else zray.kill(actor)
+    with pytest.raises(TaskCancelledError if how == "cancel" else zray.errors.ActorDiedError):
+        get(ref)
+    wait_until(lambda: stderr.count(" stand"))
+
+
+@pytest.mark.parametrize("kind", ["replay", "async state", "key", "async key"])
+@pytest.mark.parametrize("length", [10, None])
+def test_a_stream_runs_on_unless_it_is_long(kind, length, world, capfd):
+    def body(self, stock):
+        zray.get(stock.add.remote(1))
+        world.block("expired")
+        yield from itertools.islice(itertools.count(), length)
+        self.rows.append("end")
+
+    actor, stderr = create(kind), Stderr(capfd)
+    get(actor.read.remote())
+    with pytest.raises(DeadlineExceededError):
+        get([*actor.stream.options(timeout=TIMEOUT_S).remote(body, create("state"))])
+    world.mark("expired")
+    assert get(actor.read.remote()) == (["end"] if length else [])
+    wait_until(lambda: length or stderr.count("has stopped at a yield"))

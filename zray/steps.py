@@ -1,0 +1,73 @@
+"""step(), which journals the outcome of a function (actors/recovery/steps.py)."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, ParamSpec, TypeVar, cast
+
+from zray.client import global_state
+from zray.client.task_context import RunningStep, running_step
+from zray.interrupts.reentrancy import calls_user_code
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+
+
+@calls_user_code
+def step(function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    """Call a function, and journal its result or exception before returning it.
+
+    If the calling method runs again, after a crash or in a replay, it gets that outcome and the
+    function does not run. A step that a crash has interrupted runs again, with the same
+    ``get_runtime_context().step_id``. Await the step if the function is async. Outside the methods
+    of a journaled actor or key, this only calls the function.
+
+    The function may wait for tasks and calls. It must not change the actor's attributes or its own
+    arguments, because a repeat gets only its outcome.
+
+    Raises:
+        CallRecoveryError: an earlier attempt of the method has taken another step here.
+        SerializationError: the result cannot be pickled, or it contains an ObjectRef.
+        UserError: a thread other than the method's own has called this function.
+    """
+    if not callable(function):
+        raise TypeError(
+            f"zray.step() takes a function and then its arguments, not a {type(function).__name__}:"
+            " write zray.step(f, x) in place of zray.step(f(x))"
+        )
+    call = partial(function, *args, **kwargs)
+    if global_state.in_stepper:
+        return cast("_R", global_state.replay_step(call))
+    runtime = global_state.runtime_if_ready()
+    recorder = None if runtime is None else runtime.hooks.recorder
+    run = None if recorder is None else recorder.step_runner()
+    return cast("_R", (run or run_unrecorded)(call))
+
+
+@calls_user_code
+def run_unrecorded(call: Callable[[], Any]) -> Any:
+    with inside(running := RunningStep(os.urandom(16).hex())):
+        result = call()
+    return _await_inside(running, result) if inspect.iscoroutine(result) else result
+
+
+@calls_user_code
+async def _await_inside(running: RunningStep, awaitable: Awaitable[Any]) -> Any:
+    with inside(running):
+        return await awaitable
+
+
+@contextmanager
+def inside(running: RunningStep) -> Generator[None]:
+    """Make the calling code, and the asyncio tasks that it creates, a part of a step."""
+    outer = running_step.get()
+    running_step.set(running)
+    try:
+        yield
+    finally:
+        if running_step.get() is running:  # The garbage collector closes a coroutine anywhere.
+            running_step.set(outer)
