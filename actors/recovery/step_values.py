@@ -64,7 +64,11 @@ def inputs_of(function: Any, enclosing: tuple[Any, ...] = ()) -> list[Any]:
 
 def _is_value(value: Any) -> bool:
     is_callee = isinstance(value, (*_FUNCTIONS, ActorMethod, RemoteFunction))
-    return is_callee or value is None or type(value).__eq__ is not object.__eq__
+    return (
+        is_callee
+        or value is None
+        or any("__eq__" in vars(each) for each in type(value).__mro__[:-1])
+    )
 
 
 def encode_error(error: BaseException) -> bytes:

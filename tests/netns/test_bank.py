@@ -26,7 +26,7 @@ def test_no_money_is_lost_or_doubled(run_folder: Path) -> None:
     with keeping_logs(folder, "bank"), closing(checker):
         checker.open()
         checker.round("edit", "upgrade")
-        checker.round("kill_node", "cycle")
+        checker.round("join", "cycle")
         checker.round("grace_partition")
         checker.round("power_cut")
         checker.round("full_stop", idle_s=1.0)

@@ -28,7 +28,7 @@ from tests.sim.bank_accounts import (
     topic,
     with_fee,
 )
-from tests.sim.bank_oracle import AWAITING, Oracle, Order, Outcome
+from tests.sim.bank_oracle import AWAITING, Oracle, Order, Outcome, check_quotes
 from tests.sim.crash_points import SHARD_POINTS
 from tests.sim.gcs import SimGcs
 from tests.sim.member import NodesWorld
@@ -48,6 +48,8 @@ _METHODS = {
     "changed_repeats": ("waver",),
     "reordered_repeats": ("split",),
     "held_references": ("overlap",),
+    "steps": ("exchange", "exchange", "exchange"),
+    "frames": ("waver_in_frame",),
 }
 """The ingredients that are orders of a teller, with the methods that those call."""
 _STEPS = (
@@ -58,7 +60,7 @@ _STEPS = (
 INGREDIENTS = (
     *_METHODS,
     *_STEPS,
-    *("cancel", "deadline", "kill", "killed_tasks"),
+    *("cancel", "deadline", "kill", "killed_tasks", "client_retries", "joins"),
     *("crashes", "power_cuts", "resumes", "edits", "upgrades"),
     *("interleave_option", "tiny_limits", "full_dedup_table"),
 )
@@ -69,8 +71,24 @@ VAULTS = {"state vault": "state", "replay vault": "replay"}
 """The single actors, with their recovery modes."""
 DOOMED = "doomed"
 """The key that tellers kill. It receives no credits, because a kill would fail those too."""
-_OF_KEYS = ("book_together", "hesitate", "charge_twice", "drain_twice", "waver", "split")
-_WITH_DELAY = ("send", "send_and_wait", "send_in_task", "charge", "charge_twice", "schedule")
+_OF_KEYS = (
+    "book_together",
+    "hesitate",
+    "charge_twice",
+    "drain_twice",
+    "waver",
+    "waver_in_frame",
+    "split",
+)
+_WITH_DELAY = (
+    "send",
+    "send_and_wait",
+    "send_in_task",
+    "charge",
+    "charge_twice",
+    "schedule",
+    "exchange",
+)
 _CANCELLABLE = ("book", "send", "send_and_wait", "charge", "schedule", "publish")
 _DELAYS_S = (0.001, 0.02, 0.2)
 _CRASHES_MAX = 2
@@ -128,7 +146,7 @@ class Teller:
 
     def _call(self, order: Order) -> Any:
         method = getattr(self.accounts[order.source], order.method)
-        if order.interruption == "deadline":
+        if order.interruption in ("deadline", "client_retries"):
             method = method.options(timeout=order.interrupt_after_s)
         target = order.target if order.method == "publish" else self.accounts.get(order.target)
         rest = [each for each in (target, order.seconds) if each is not None]
@@ -148,6 +166,10 @@ class Teller:
         try:
             reply = _get(list(ref) if order.method == "withdraw" else ref, order)
         except errors.ZrayError as error:
+            is_late = isinstance(error, errors.DeadlineExceededError)
+            if is_late and order.interruption == "client_retries":
+                order = order._replace(interrupt_after_s=3 * order.interrupt_after_s)
+                return self._outcome(order, self._call(order))
             return error.with_traceback(None)
         return reply if isinstance(reply, list) else [reply]
 
@@ -256,6 +278,8 @@ class BankRun:
         return [each for each in ingredients if each in self.ingredients]
 
     def _interruption(self, method: str) -> str:
+        if method == "exchange" and self._draws("client_retries", 0.7):
+            return "client_retries"
         killable = [*_CANCELLABLE, "pay", *["send_in_task"] * ("killed_tasks" in self.ingredients)]
         for name, methods in (
             ("kill", killable),
@@ -280,6 +304,8 @@ class BankRun:
         task = programs.call.options(max_retries=-1).remote(in_task.work)
         teller = self._teller(f"driver{number}", 15, interrupts=True)
         teller.send()
+        if "joins" in self.ingredients and not self.has_directory and self._draws("joins", 0.2):
+            cluster.start(2)
         if has_power_cut:
             cluster.sleep(rng.choice(_DELAYS_S))
             self.oracle.add_outcomes(teller.collect_finished())
@@ -467,6 +493,8 @@ class BankRun:
             self.cluster.sleep(pause_s := 2 * pause_s)
         self.cluster.sleep(0.25)
         assert not (left := missing()), f"only one half is booked: {left}"
+        if not self.oracle.may_forget:
+            check_quotes(self.cluster.notes)
         back = set(self.deleted) & set(self.bank.keys())
         assert not back, f"deleted keys are back: {sorted(back)}"
 

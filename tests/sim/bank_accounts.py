@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from itertools import count
 from typing import Any, NamedTuple
+
+import pandas as pd
 
 import zray
 from tests.sim import programs
@@ -50,6 +53,16 @@ def _is_first_attempt(operation: str) -> bool:
 
 def _check_reply(reply: Any, operation: str, amount: int) -> None:
     assert reply[1][:2] == (operation, amount), f"{operation} got the reply {reply}"
+
+
+def _quote(operation: str) -> int:
+    """Ask a provider that answers differently each time, and note the request."""
+    programs.note(("quote", operation, zray.get_runtime_context().step_id))
+    return next(each for each in count(1) if programs.note_once(f"quote {each} of {operation}"))
+
+
+def _frame(amount: int) -> pd.DataFrame:
+    return pd.DataFrame({"currency": ["EUR"], "amount": [amount]})
 
 
 class Ledger:
@@ -108,6 +121,23 @@ class Ledger:
         """Pay an amount that depends on the clock and on the global generator."""
         amount = 1 + programs.generator().randrange(1000) + int(programs.now() * 1000)
         return Ledger.pay(self, operation, amount, other)
+
+    def book_frame(self, operation: str, frame: pd.DataFrame) -> Any:
+        return self.book(operation, int(frame["amount"].sum()))
+
+    def _debit_of(self, operation: str) -> Any:
+        debits = (each for each in enumerate(self.entries) if each[1].operation == operation)
+        return next(debits, None)
+
+    def exchange(self, operation: str, amount: int, other: Any, seconds: float) -> Any:
+        """Pay at a provider's rate, and book the debit last. A teller may repeat this order."""
+        if booked := self._debit_of(operation):
+            return booked
+        amount *= zray.step(_quote, operation)
+        programs.note(("quote", operation, "used"))
+        zray.get(other.book_frame.remote(operation, _frame(amount)))
+        zray.step(lambda: zray.get(programs.call.remote(programs.sleep, seconds)))
+        return self.book(operation, -amount)
 
     def overlap(self, operation: str, amount: int, other: Any) -> Any:
         """Keep the reference of a credit, and wait for a task that ends after that credit."""
@@ -213,6 +243,13 @@ class Account(Ledger):
             raise RefusedError
         return booked
 
+    def waver_in_frame(self, operation: str, amount: int, other: Any) -> Any:
+        is_first = _is_first_attempt(operation)
+        zray.get(other.book_frame.remote(operation, _frame(amount + is_first)))
+        if is_first:
+            raise RefusedError
+        return self.book(operation, -amount)
+
     def split(self, operation: str, amount: int, other: Any) -> list[Any]:
         """Pay in parts, have that attempt undone, and pay them in reverse order in the next."""
         is_first = _is_first_attempt(operation)
@@ -292,6 +329,19 @@ class AsyncAccount(Account):
         )
         await asyncio.sleep(seconds)
         return booked
+
+    async def exchange(self, operation: str, amount: int, other: Any, seconds: float) -> Any:
+        async def quote() -> int:
+            await asyncio.sleep(0.001)
+            return _quote(operation)
+
+        if booked := self._debit_of(operation):
+            return booked
+        rate, _none = await asyncio.gather(zray.step(quote), zray.step(asyncio.sleep, 0.002))
+        programs.note(("quote", operation, "used"))
+        await other.book_frame.remote(operation, _frame(amount * rate))
+        await asyncio.sleep(seconds)
+        return self.book(operation, -amount * rate)
 
     async def relay(self, others: list[Any]) -> None:
         if others:

@@ -16,7 +16,7 @@ from zray import errors
 
 AWAITING = (
     *("pay", "charge", "charge_twice", "gamble", "overlap"),
-    *("drain", "drain_twice", "waver", "split"),
+    *("drain", "drain_twice", "waver", "split", "exchange", "waver_in_frame"),
 )
 """The methods that wait for their target."""
 _CREDITING = ("book", "book_together", "drain", "drain_twice")
@@ -41,7 +41,7 @@ class Order(NamedTuple):
     seconds: float | None
     """The method's own delay, if it takes one."""
     interruption: str = ""
-    """How the teller interrupts the call: "cancel", "deadline" or "kill"."""
+    """How the teller interrupts the call: "cancel", "deadline", "kill" or "client_retries"."""
     interrupt_after_s: float = 0.0
 
 
@@ -58,7 +58,7 @@ class Oracle:
 
     def __init__(self, *, may_forget: bool) -> None:
         self.fees = {0}
-        self._may_forget = may_forget
+        self.may_forget = may_forget
         self._orders: dict[str, Order] = {}
         self._outcomes: dict[str, Outcome] = {}
 
@@ -71,12 +71,14 @@ class Oracle:
             if isinstance(outcome, Exception):
                 assert self._may_fail(order, outcome), f"{order} has failed with {outcome!r}"
             # A task that runs again may get this error for a call that has taken effect.
-            is_forgotten = self._may_forget and isinstance(outcome, errors.CallRecoveryError)
+            is_forgotten = self.may_forget and isinstance(outcome, errors.CallRecoveryError)
             self._outcomes[name] = None if is_forgotten and name.startswith("task") else outcome
 
     def _may_fail(self, order: Order, error: Exception) -> bool:
         if isinstance(error, errors.CallRecoveryError):
-            return order.method in ("waver", "split", "withdraw") or self._may_forget
+            return (
+                order.method in ("waver", "waver_in_frame", "split", "withdraw") or self.may_forget
+            )
         return isinstance(error, _ERRORS.get(order.interruption, ()))
 
     def audit(self, statements: dict[Any, list[Entry]]) -> list[str]:
@@ -104,6 +106,8 @@ class Oracle:
                 found = statements[source][position : position + 1]
                 assert found == [entry], f"{source!r} replied {entry} at {position}, not {found}"
                 assert entry.operation == name, f"{name} got the reply of {entry.operation}"
+                if order.interruption == "client_retries":
+                    continue
                 teller = name.partition(".")[0], source
                 assert position > last_positions.get(teller, -1), f"{name} has overtaken a call"
                 last_positions[teller] = position
@@ -120,7 +124,7 @@ class Oracle:
         if not own and self._may_stand_alone(order, outcome):
             return ""
         assert not (is_undone and other), f"an undone call has sent a one-way call: {story}"
-        if own and order.method not in ("gamble", "waver"):
+        if own and order.method not in ("gamble", "waver", "exchange"):
             assert own[0] - order.amount in self._fees_of(order), f"wrong amount: {story}"
         if order.target is None or own == other:
             return ""
@@ -137,6 +141,18 @@ class Oracle:
 
     def _fees_of(self, order: Order) -> Collection[int]:
         return self.fees if order.method.startswith("charge") else (0,)
+
+
+def check_quotes(notes: Iterable[Any]) -> None:
+    """Assert that each order has one step id of its own, and asks no more once it has an answer."""
+    ids, used = dict[str, str](), set[str]()
+    for _quote, operation, step_id in (each for each in notes if each[0] == "quote"):
+        if step_id == "used":
+            used.add(operation)
+        else:
+            assert operation not in used, f"the finished step of {operation} has run again"
+            assert ids.setdefault(operation, step_id) == step_id, f"{operation} has two step ids"
+    assert len({*ids.values()}) == len(ids), f"orders share a step id: {ids}"
 
 
 _RECOVERY_ERROR = errors.CallRecoveryError("")

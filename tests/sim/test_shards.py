@@ -43,6 +43,8 @@ MIXES = {
     "topics resumes": 2,
     "awaited resumes edits": 4,
     "awaited upgrades": 0,
+    "steps client_retries crashes joins": 1,
+    "frames": 0,
     "awaited retries full_dedup_table": 9,
 }
 """Ingredients that meet only now and then in the whole sweep, each with a seed in which they do."""

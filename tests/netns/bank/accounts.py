@@ -11,7 +11,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import pandas as pd
+
 import zray
+from tests.netns.hosts import HOME
 from zray.protocol import knobs
 
 NAMESPACE = "bank"
@@ -39,7 +42,8 @@ BALLAST_BYTES = {"d": 3 * LARGE_BYTES}
 """Extra state, so that a journal takes several messages to copy."""
 TARIFF = "bank_tariff"
 """The module whose FEE the checker edits."""
-WAITING = ("awaited", "drains")
+WAITING = ("awaited", "drains", "steps")
+PROVIDER_LOG = f"{HOME}/provider.log"
 GHOST_S = 3.0
 """The time after which the timer or the task of a guest would call it."""
 
@@ -88,6 +92,23 @@ def _topic() -> Any:
     return zray.topic("credits", namespace=NAMESPACE)
 
 
+def _log_for_provider(debit: Debit, kind: str, value: object) -> None:
+    with open(PROVIDER_LOG, "a") as file:
+        file.write(f"{debit[1]}/{debit[2]} {kind} {value}\n")
+
+
+def _quote(debit: Debit) -> int:
+    """Ask a provider that answers differently each time."""
+    _log_for_provider(debit, "id", zray.get_runtime_context().step_id)
+    time.sleep(0.002)
+    return random.Random().randint(1, 999)
+
+
+def _frame(debit: Debit, amount: int) -> pd.DataFrame:
+    _log_for_provider(debit, "answer", amount)
+    return pd.DataFrame([(*debit[:3], amount)], columns=["payer", "transfer", "hop", "amount"])
+
+
 class _Transfers:
     """The plain methods that all versions share."""
 
@@ -121,6 +142,14 @@ class _Transfers:
             self._send(transfer, hop + 1, hops, random.randint(1, amount), attachment)
         return entry
 
+    def pay_once(self, transfer: str, *rest: Any) -> Entry:
+        """Do as pay() does, for a teller that repeats its order after each deadline."""
+        booked = [each for each in self.entries if each.transfer == transfer]
+        return booked[0] if booked else self.pay(transfer, *rest)
+
+    def credit_frame(self, frame: pd.DataFrame, *rest: Any) -> Entry:
+        return self.credit(next(frame.itertuples(index=False, name=None)), *rest)
+
     def on_credit(self, _prefix: str, message: tuple[Debit, list[Hop], bytes]) -> None:
         self.credit(*message)
 
@@ -147,6 +176,10 @@ class _Transfers:
         self, transfer: str, hop: int, hops: list[Hop], amount: int, attachment: bytes
     ) -> Entry:
         (payee, how), debit = hops[0], (self.name, transfer, hop, amount + self._fee())
+        if how == "steps":
+            frame = _frame(debit, amount := zray.step(_quote, debit))
+            zray.get(self.peers[payee].credit_frame.remote(frame, hops[1:], attachment))
+            return self._book(transfer, hop, payee, -amount, attachment)
         if how == "drains":
             parts = zray.get(list(self.peers[payee].invoice.remote(debit, attachment)))
             return self._book(transfer, hop, payee, -sum(parts), attachment)
@@ -203,6 +236,10 @@ class _AsyncTransfers(_Transfers):
         self, transfer: str, hop: int, hops: list[Hop], amount: int, attachment: bytes
     ) -> Entry:
         (payee, how), debit = hops[0], (self.name, transfer, hop, amount + self._fee())
+        if how == "steps":
+            frame = _frame(debit, amount := await zray.step(asyncio.to_thread, _quote, debit))
+            await self.peers[payee].credit_frame.remote(frame, hops[1:], attachment)
+            return self._book(transfer, hop, payee, -amount, attachment)
         if how == "drains":
             items = self.peers[payee].invoice.remote(debit, attachment)
             parts = [await each async for each in items]

@@ -16,9 +16,17 @@ from typing import Any
 import psutil
 
 from tests.knobs import shrunk, tiny_choice
-from tests.netns.bank.accounts import ACCOUNTS, GROUPS, SINGLES, TARIFF, actor_of, pid_file
+from tests.netns.bank.accounts import (
+    ACCOUNTS,
+    GROUPS,
+    PROVIDER_LOG,
+    SINGLES,
+    TARIFF,
+    actor_of,
+    pid_file,
+)
 from tests.netns.bank.clerk import Away
-from tests.netns.bank.cluster import LEASE_S, NODES, ClerkProcess, Cluster
+from tests.netns.bank.cluster import GUEST, LEASE_S, NODES, ClerkProcess, Cluster
 from tests.netns.bank.oracle import Oracle
 from tests.netns.bank.teller import CREDITS, DELETIONS, INTERRUPTIONS, RUSH_S
 from tests.netns.hosts import HOME, Host
@@ -42,6 +50,7 @@ FAULTS = {
     "edit": 2,
     "edit_and_power_cut": 1,
     "cycle": 1,
+    "join": 2,
 }
 """The methods of Checker that inject a fault, and their weights."""
 INGREDIENTS = (
@@ -277,6 +286,7 @@ class Checker:
 
         wait_until(is_settled, 2 * bound_s)
         oracle.audit()
+        oracle.check_provider(self.cluster.read_lines(PROVIDER_LOG))
         oracle.check_keys(self._ask(clerk, "read_keys"))
         counts = {name: len(ledger) for name, ledger in oracle.ledgers.items()}
         self._ask(clerk, "archive", counts, bound_s)
@@ -364,6 +374,14 @@ class Checker:
                 self.cluster.stop(node)
             self.cluster.start([node])
             self.cluster.await_whole()
+
+    def join(self) -> None:
+        """Add a fourth node, have it take over from another, and drain it."""
+        self.cluster.start([GUEST])
+        self._kill_nodes(1)
+        self.cluster.await_whole(len(NODES) + 1)
+        self._rush()
+        self.cluster.drain(GUEST)
 
     def full_stop(self) -> None:
         nodes = self._rng.sample(NODES, len(NODES))

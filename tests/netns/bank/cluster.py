@@ -18,6 +18,8 @@ from tests.waiting import wait_until
 from zray.protocol import knobs
 
 NODES = (0, 1, 2)
+GUEST = 3
+"""A node that joins now and then. It is no voter."""
 LEASE_S = 2.0
 COMMAND_S = 90.0
 _ROOT = Path(__file__).parents[3]
@@ -85,7 +87,7 @@ class Cluster:
     def __init__(self, folder: Path, *, grace_s: float, has_voters: bool) -> None:
         self.folder, self.grace_s, self.has_voters = folder, grace_s, has_voters
         self._hosts = Hosts(folder)
-        self.hosts = [self._hosts.add(f"n{node}") for node in NODES]
+        self.hosts = [self._hosts.add(f"n{node}") for node in (*NODES, GUEST)]
         self.clerks: dict[int, ClerkProcess] = {}
         for host in self.hosts:
             host.env["PYTHONPATH"] = f"{_ROOT}:{_LIBRARY}"
@@ -97,6 +99,7 @@ class Cluster:
             if not host.is_on:
                 host.power_on()
             host.env.setdefault(knobs.VALUES_VARIABLE, os.environ.get(knobs.VALUES_VARIABLE, ""))
+            self.hosts[GUEST].env[knobs.VALUES_VARIABLE] = host.env[knobs.VALUES_VARIABLE]
             self.clerks[node] = ClerkProcess(host)
 
     def write_module(self, name: str, source: str) -> None:
@@ -104,6 +107,11 @@ class Cluster:
         for host in self.hosts:
             host.write(f"{_LIBRARY}/next", source)
             host.path(f"{_LIBRARY}/next").rename(host.path(f"{_LIBRARY}/{name}.py"))
+
+    def read_lines(self, name: str) -> list[str]:
+        """Return the lines of a file on all hosts."""
+        paths = [path for host in self.hosts if (path := host.path(name)).exists()]
+        return [line for path in paths for line in path.read_text().splitlines()]
 
     def start(self, nodes: Iterable[int]) -> None:
         """Start nodes at the same time, because each may wait for a quorum."""
@@ -113,7 +121,11 @@ class Cluster:
             role = ["--head", "--lease-s", str(LEASE_S), "--grace-s", str(self.grace_s)]
             if node:
                 host.install_key(head)
-                role = ["--join", f"{head.address}:{PORT}", *["--voter"] * self.has_voters]
+                role = [
+                    "--join",
+                    f"{head.address}:{PORT}",
+                    *["--voter"] * (self.has_voters and node != GUEST),
+                ]
             commands.append(host.spawn_node(*role, "--host", host.address))
         for command in commands:
             command.wait(COMMAND_S)
@@ -165,13 +177,13 @@ class Cluster:
     def _await_exit(self, nodes: list[int]) -> None:
         wait_until(lambda: not self._processes(nodes), 30, what=f"the exit of nodes {nodes}")
 
-    def await_whole(self) -> None:
+    def await_whole(self, size: int = len(NODES)) -> None:
         """Wait until all nodes know each other."""
 
         def is_whole() -> bool:
-            return all(each.call("count_nodes") == len(NODES) for each in self.clerks.values())
+            return all(each.call("count_nodes") == size for each in self.clerks.values())
 
-        wait_until(is_whole, COMMAND_S, what="a cluster of three nodes", interval_s=0.05)
+        wait_until(is_whole, COMMAND_S, what=f"a cluster of {size} nodes", interval_s=0.05)
 
     def close(self) -> None:
         self._hosts.close()

@@ -50,6 +50,16 @@ class Oracle:
     def check_keys(self, keys: set[str]) -> None:
         assert not keys & self.deleted, f"deleted keys are back: {sorted(keys & self.deleted)}"
 
+    def check_provider(self, lines: list[str]) -> None:
+        """Each step has one id of its own, and all attempts of its method use one answer."""
+        seen: dict[tuple[str, str], str] = {}
+        for hop, kind, value in map(str.split, lines):
+            assert seen.setdefault((hop, kind), value) == value, f"{hop} has a second {kind}"
+        ids = [value for (_hop, kind), value in seen.items() if kind == "id"]
+        assert len({*ids}) == len(ids), "two steps share an id"
+        self.counts["steps"] = len(ids)
+        self.counts["repeated steps or answers"] = len(lines) - len(seen)
+
     def add_statement(self, name: str, statement: Statement) -> None:
         """Extend a ledger, and check that the statement contradicts no earlier one."""
         ledger, versions = self.ledgers[name], self.versions[name]

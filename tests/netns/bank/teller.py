@@ -25,6 +25,8 @@ import sys
 import threading
 import time
 import zlib
+from collections.abc import Callable
+from functools import partial
 from itertools import count, pairwise
 from typing import Any, NamedTuple
 
@@ -54,9 +56,17 @@ STUCK_S = 20.0
 ACTOR_ERRORS = (errors.ActorDiedError, errors.ActorUnavailableError)
 NODE_ERRORS = (errors.NodeDiedError, errors.NodeStartError)
 AWAY_ERRORS = (errors.ActorNotFoundError, errors.GcsError, *ACTOR_ERRORS, *NODE_ERRORS)
-CREDITS = {"one_way": 3, "awaited": 6, "timers": 1, "topics": 1, "drains": 1, "tasks": 1}
+CREDITS = {
+    "one_way": 3,
+    "awaited": 6,
+    "timers": 1,
+    "topics": 1,
+    "drains": 1,
+    "tasks": 1,
+    "steps": 6,
+}
 """The ingredients by which a credit travels, and their weights."""
-INTERRUPTIONS = ("cancel", "deadline", "kill")
+INTERRUPTIONS = ("cancel", "deadline", "kill", "client_retries")
 DELETIONS = ("deletes", "deleted_subscribers", "deleted_tasks")
 _PAUSE_S = 0.03
 """How long some payers go on after their transfer, so that an interruption or a fault hits them."""
@@ -82,6 +92,7 @@ class Teller:
         self._ingredients = ingredients
         self._rng, self._numbers = random.Random(name), count()
         self._pending: dict[Any, Order] = {}
+        self._retries: dict[Any, Callable[[], None]] = {}
         self._directory = Directory()
         self._commands: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._is_running, self._rush_until = False, 0.0
@@ -109,6 +120,7 @@ class Teller:
         for order in self._pending.values():
             self._log("unknown", order.transfer, type(error).__name__)
         self._pending.clear()
+        self._retries.clear()
         self._directory.actors.clear()
 
     def _obey(self, timeout_s: float) -> None:
@@ -126,7 +138,8 @@ class Teller:
                 for reply in [*self._pending][:1]:
                     with contextlib.suppress(errors.ZrayError):
                         print(state.why(reply), file=sys.stderr, flush=True)
-                self._collect(len(self._pending), timeout_s=None)
+                while self._pending:
+                    self._collect(len(self._pending), timeout_s=None)
             finally:
                 self._log("paused")
 
@@ -156,9 +169,12 @@ class Teller:
                 ways -= {*WAITING}
             if not payer.startswith("async"):
                 ways -= {"tasks"}
-            if interruption and not hops:  # These await between the two halves of a transfer.
+            if interruption == "client_retries":
+                ways -= {"tasks"}  # That task would outlive a method that has no effect yet.
+            elif interruption and not hops:  # These await between the two halves of a transfer.
                 kills_tasks = interruption == "kill" and "killed_tasks" in self._ingredients
                 ways -= {"drains"} if kills_tasks else {"drains", "tasks"}
+                ways -= {"steps"} if interruption == "cancel" else set()
             choices = sorted(ways) or ["one_way"]
             hops.append((payee, *self._rng.choices(choices, [CREDITS[each] for each in choices])))
             if hops[-1][1] == "drains":
@@ -177,10 +193,14 @@ class Teller:
             f"{self._name}.{next(self._numbers)}",
             rng.choice((0, rng.randint(1, 999))),
         )
+        amount *= hops[0][1] != "steps"
         order = Order(transfer, route[0], hops, amount, zlib.crc32(attachment), interruption)
         self._log("order", order)
         pause_s = _PAUSE_S if interruption or rng.random() < 0.2 else 0.0
         after_s = rng.uniform(0.001, _PAUSE_S)
+        if interruption == "client_retries":
+            self._pay_once(order, (transfer, hops, amount, attachment, pause_s), after_s / 2)
+            return
         pay = payer.pay.options(timeout=after_s) if interruption == "deadline" else payer.pay
         reply = pay.remote(transfer, hops, amount, attachment, pause_s)
         self._pending[reply] = order
@@ -190,6 +210,11 @@ class Teller:
         elif interruption == "kill":
             zray.wait([reply], timeout=after_s)
             zray.kill(payer)
+
+    def _pay_once(self, order: Order, arguments: tuple[Any, ...], timeout_s: float) -> None:
+        reply = self._directory[order.payer].pay_once.options(timeout=timeout_s).remote(*arguments)
+        self._pending[reply] = order
+        self._retries[reply] = partial(self._pay_once, order, arguments, 3 * timeout_s)
 
     def _delete_a_guest(self, ingredient: str) -> None:
         """Create a key, and delete it while another account publishes a message for it."""
@@ -206,11 +231,15 @@ class Teller:
             return
         ready, _ = zray.wait([*self._pending], num_returns=number, timeout=timeout_s)
         for reply in ready:
-            order = self._pending.pop(reply)
+            order, retry = self._pending.pop(reply), self._retries.pop(reply, None)
             try:
                 self._log("ack", order.transfer, zray.get(reply))
             except errors.ZrayError as error:
-                self._log_failure(order, error)
+                if retry is not None and isinstance(error, errors.DeadlineExceededError):
+                    self._log("unknown", order.transfer, "retried")
+                    retry()
+                else:
+                    self._log_failure(order, error)
 
     def _log_failure(self, order: Order, error: Exception) -> None:
         is_outage = isinstance(error, ACTOR_ERRORS + NODE_ERRORS) and not isinstance(
