@@ -86,26 +86,32 @@ def check_positive(*numbers):
         raise ValueError("counts and prices must be positive integers")
 
 
-def front_end(orders, stock, remind_s):
+def front_end(orders, stock, remind_s, timeout_s=10):
+    def call(method, /, *args, **kwargs):
+        return method.options(timeout=timeout_s).remote(*args, **kwargs)
+
     def route(path, actors, put):
         async def handle(request):
             actor = actors[request.path_params["key"]]
             try:
                 if request.method == "PUT":
                     await put(actor, **await request.json())
+                return JSONResponse(await call(actor.view))
+            except zray.exceptions.DeadlineExceededError:
+                # An order that has called the stock runs to its end, so a repeat is safe.
+                return JSONResponse({"error": "no answer in time: repeat the request"}, 504)
             except (TypeError, ValueError) as error:
                 return JSONResponse({"error": str(getattr(error, "cause", error))}, 400)
-            return JSONResponse(await actor.view.remote())
 
         return Route(path, handle, methods=["GET", "PUT"])
 
     def place(order, product, count):
-        return order.place.remote(stock[product], count, remind_s)
+        return call(order.place, stock[product], count, remind_s)
 
     routes = [
-        route("/stock/{key}", stock, lambda product, **body: product.deliver.remote(**body)),
+        route("/stock/{key}", stock, lambda product, **body: call(product.deliver, **body)),
         route("/orders/{key}", orders, place),
-        route("/orders/{key}/payment", orders, lambda order, cents: order.pay.remote(cents)),
+        route("/orders/{key}/payment", orders, lambda order, cents: call(order.pay, cents)),
     ]
     return Starlette(routes=routes)
 
@@ -114,6 +120,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--port", type=int, default=8000)
     parser.add_argument("--remind-s", type=float, default=86_400, help="time between reminders")
+    parser.add_argument("--timeout-s", type=float, default=10, help="deadline of each call")
     parser.add_argument("--upgrade", action="store_true", help="upgrade the actors and exit")
     args = parser.parse_args()
 
@@ -125,7 +132,7 @@ def main():
         zray.upgrade(stock, Stock)
         zray.upgrade(orders, Order)
     else:
-        uvicorn.run(front_end(orders, stock, args.remind_s), port=args.port)
+        uvicorn.run(front_end(orders, stock, args.remind_s, args.timeout_s), port=args.port)
 
 
 if __name__ == "__main__":

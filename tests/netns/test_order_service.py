@@ -1,4 +1,4 @@
-"""Runs docs/examples/order_service.py through a lost host, an upgrade and a full stop."""
+"""Runs docs/examples/order_service.py through timeouts, a lost host, an upgrade and a full stop."""
 
 import json
 import shutil
@@ -23,15 +23,20 @@ CLIENT = f"""
     def ask(path, **body):
         data, method = (json.dumps(body).encode(), "PUT") if body else (None, "GET")
         request = urllib.request.Request("http://127.0.0.1:8000/" + path, data, method=method)
-        with urllib.request.urlopen(request) as response:
-            return json.load(response)
+        while True:
+            try:
+                with urllib.request.urlopen(request) as response:
+                    return json.load(response)
+            except urllib.error.HTTPError as error:
+                if error.code != 504:
+                    raise
 
     def buy(number):
         order = ask(f"orders/{{number}}", product=[*PRICES][number % 5], count=1 + number % 3)
         if number % 4 or sys.argv[1] == "settle":
             ask(f"orders/{{number}}/payment", cents=order["cents"])
 
-    count, pool = int(sys.argv[2]), ThreadPoolExecutor(6)
+    count, pool = int(sys.argv[2]), ThreadPoolExecutor(12)
     if sys.argv[1] == "shop":
         for product, price in PRICES.items():
             ask("stock/" + product, delivery="first", count={DELIVERED}, price=price)
@@ -47,7 +52,7 @@ CLIENT = f"""
 
 
 def serve(host):
-    front_end = host.spawn("python", "order_service.py", "--remind-s", "2")
+    front_end = host.spawn("python", "order_service.py", "--remind-s", "2", "--timeout-s", "1")
     front_end.expect("Uvicorn running", 60)
     return front_end
 
@@ -96,6 +101,7 @@ def test_money_and_stock_add_up_after_a_lost_disk_an_upgrade_and_a_full_stop(hos
     lost.power_off()
     shutil.rmtree(lost.path(HOME))
     await_purchases()
+    front_end.expect("504 Gateway Timeout")
     second.write("order_service.py", UPGRADED)
     second.run("python", "order_service.py", "--upgrade")
     client.send()
