@@ -236,10 +236,12 @@ class TurnHooks:
 
     def log_step(self, turn: Turn, calls: Collection[int]) -> int:
         """Open a turn, write its entries and release these calls. Return the change for sync()."""
+        self._watchdog.reclaim()
         self._open_calls.open(turn)
         if calls:
             self.release(turn, calls)
         self._log_attempt(turn)
+        self._watchdog.lend()
         return self._commits.completed
 
     def sync(self, turn: Turn, change: int) -> None:
