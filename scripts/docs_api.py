@@ -41,7 +41,7 @@ PARTS = (
         "Tasks and actors",
         "zray",
         {
-            **_plain("remote", "method", "Actor", "get_actor", "kill", "upgrade"),
+            **_plain("remote", "method", "Actor", "get_actor", "kill", "upgrade", "step"),
             "KeyedActors": ("keys", "delete", "close"),
         },
     ),

@@ -461,7 +461,7 @@ class ReplayError(ActorDiedError):
     """The state of a journaled actor cannot be recovered.
 
     Who acts: the class's author. What to do: read `reason`. If the class's results depend on files,
-    the network or datetime.now(), use recovery="state".
+    the network or datetime.now(), read those in zray.step(), or use recovery="state".
     """
 
 
@@ -471,7 +471,7 @@ class CallRecoveryError(ReplayError):
     Only this call has failed: unlike after any other ReplayError, the journaled actor goes on.
 
     Who acts: the class's author. What to do: read `reason`, and check what the call has sent to
-    other actors, which is not undone.
+    other actors, which is not undone. Take values that may differ from zray.step().
     """
 
 

@@ -51,6 +51,14 @@ class Shop:
         finally:
             self.waiting -= 1
 
+    async def finish(self):
+        await zray.step(asyncio.sleep, 0)
+        print("begun", flush=True)
+        while not zray.get_runtime_context().is_canceled():
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)
+        self.waiting = "finished"
+
     @zray.method(num_returns=2)
     def two(self):
         return 1, 2
@@ -62,6 +70,8 @@ actors = {"shop": shop}
 for command, name in map(str.split, sys.stdin):
     if command == "open":
         actors[name] = zray.remote(Shop).options(name=name).remote()
+    elif command == "journal":
+        actors[name] = zray.remote(Shop).options(name=name, recovery="state").remote()
     else:
         zray.kill(actors[name])
         zray.get(zray.watch(actors[name]))  # A call that races with the kill may have started.
@@ -250,6 +260,39 @@ def test_calls_of_a_disconnected_client_time_out(
     wait_until(lambda: other.call("shop.waits") == 1, what="the call")
     client.socket.close()
     wait_until(lambda: other.call("shop.waits") == 0, what="its end")
+
+
+EMBEDDED_CALLER = """
+import asyncio, sys, zray
+
+async def main():
+    embedded = zray.embed(asyncio.get_running_loop(), namespace="default")
+    waiter = asyncio.ensure_future(zray.get_actor("order").finish.remote())
+    await asyncio.to_thread(sys.stdin.read)
+    await embedded.aclose(drain=0)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["disconnect", "close of embed", "cancel"])
+def test_only_an_explicit_cancel_cuts_a_journaled_method(place, shop, connect, how):
+    print("journal order", file=shop.stdin, flush=True)
+    assert line_of(shop) == "done"
+    _gateway, address = start_gateway(
+        place, "--bind", "tcp://127.0.0.1:0", "--export", "order", "--timeout", "0.1"
+    )
+    client, other = connect(address), connect(address)
+    caller = place.launch(EMBEDDED_CALLER) if "embed" in how else client.send("order.finish")
+    assert line_of(shop).endswith("begun")
+    if how == "disconnect":
+        client.socket.close()
+    elif how == "cancel":
+        client.socket.send_multipart([b"ZR1", caller, b""])
+    else:
+        caller.communicate(timeout=60)
+    assert other.call("order.waits") == (0 if how == "cancel" else "finished")
 
 
 def test_a_client_that_does_not_read_uses_bounded_memory_and_loses_nothing(

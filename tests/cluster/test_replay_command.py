@@ -75,3 +75,18 @@ def test_a_journal_of_this_format_can_be_replayed_by_later_releases():
     found = replay(Path(__file__).with_name("format_1.journal"))
     assert found.returncode == 0, found.stderr
     assert found.stdout.splitlines()[-1] == "the state after that: total=20"
+
+
+@pytest.mark.slow
+def test_replay_runs_no_step_again(node, tmp_path):
+    @zray.remote(recovery="replay", name="reader")
+    class Reader:
+        def read(self, path):
+            return zray.step(path.read_text)
+
+    (path := tmp_path / "price").write_text("before")
+    reader = Reader.remote()
+    zray.get([reader.read.remote(path), reader.read.remote(path)], timeout=20)
+    path.unlink()
+    found = replay("reader", "--dir", probes.node_directory())
+    assert found.stdout.count("-> 'before'") == 2, found.stdout + found.stderr
