@@ -84,7 +84,9 @@ class FakeRuntime(AllParts):
             self.arrivals.popleft()()
         return True
 
-    def cancel_number(self, number: int, *, force: bool = False, recursive: bool) -> None:
+    def cancel_number(
+        self, number: int, *, force: bool = False, recursive: bool, is_implicit: bool = False
+    ) -> None:
         assert not force, "a recursive cancel never kills"
         self.cancelled.append((number, recursive))
 
