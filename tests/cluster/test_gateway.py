@@ -53,7 +53,7 @@ class Shop:
 
     async def finish(self):
         await zray.step(asyncio.sleep, 0)
-        print("begun", flush=True)
+        open("begun", "w").close()
         while not zray.get_runtime_context().is_canceled():
             await asyncio.sleep(0.01)
         await asyncio.sleep(0.01)
@@ -266,7 +266,7 @@ EMBEDDED_CALLER = """
 import asyncio, sys, zray
 
 async def main():
-    embedded = zray.embed(asyncio.get_running_loop(), namespace="default")
+    embedded = zray.embed(loop=asyncio.get_running_loop(), namespace="default")
     waiter = asyncio.ensure_future(zray.get_actor("order").finish.remote())
     await asyncio.to_thread(sys.stdin.read)
     await embedded.aclose(drain=0)
@@ -285,7 +285,7 @@ def test_only_an_explicit_cancel_cuts_a_journaled_method(place, shop, connect, h
     )
     client, other = connect(address), connect(address)
     caller = place.launch(EMBEDDED_CALLER) if "embed" in how else client.send("order.finish")
-    assert line_of(shop).endswith("begun")
+    wait_until((place.folder / "begun").exists)
     if how == "disconnect":
         client.socket.close()
     elif how == "cancel":
