@@ -266,7 +266,8 @@ EMBEDDED_CALLER = """
 import asyncio, sys, zray
 
 async def main():
-    embedded = zray.embed(loop=asyncio.get_running_loop(), namespace="default")
+    embedded = zray.embed(namespace="default")
+    embedded.attach_asyncio()
     waiter = asyncio.ensure_future(zray.get_actor("order").finish.remote())
     await asyncio.to_thread(sys.stdin.read)
     await embedded.aclose(drain=0)
