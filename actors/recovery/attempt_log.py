@@ -27,6 +27,7 @@ from ..methods.instance import Instance
 from .attempts import (
     IN_STEP,
     LOST_RESULT,
+    NEW_CALL,
     POISON_CRASHES,
     REFUSED,
     Attempts,
@@ -105,7 +106,13 @@ class AttemptLog:
     def begin_replay(self, call: ActorCall) -> None:
         """Give a finished call, or __init__, the outcomes of its steps."""
         self.call, self.run_step = call, None
-        self.current = self.earlier.pop(call_id_of(call), None) if self.earlier else None
+        self.current = self.earlier.take_finished(call_id_of(call))
+
+    def separate_from_logged(self) -> None:
+        """Keep the running call's records apart from those of a logged call with the same id."""
+        if not self.is_repeat:
+            record = AttemptRecord(call_id_of(self.call), 0.0, 0, 0, [(NEW_CALL, None)], b"")
+            self._log.journal.append(ATTEMPT, packb(record))
 
     @property
     def running(self) -> Attempts:

@@ -50,6 +50,8 @@ LOST_RESULT = "the actor no longer has its result"
 _ITEMS = b""
 _REFUSAL, _EPOCH = "the refusal", "the epoch of the monotonic clock"
 _TASK = "the first task"
+NEW_CALL = "a new call"
+"""Marks a record after which the id belongs to another call of a retried task."""
 IN_STEP = b"\xc1step\xc1"
 """Begins the name of the sequence of a step's calls, which a repeat need not make."""
 _DRIFT_S = 1.0
@@ -432,13 +434,24 @@ class AttemptTable(dict[int, Attempts]):
     is_changed = False
     """Whether the last snapshot is out of date."""
 
+    def __init__(self) -> None:
+        self._superseded: dict[int, Attempts | None] = {}
+        """Those of the logged calls whose ids a later call has taken."""
+
     def __missing__(self, call_id: int) -> Attempts:
         self[call_id] = attempts = Attempts(call_id)
         return attempts
 
     def load(self, records: Iterable[AttemptRecord]) -> None:
         for record in records:
-            self[record.call_id].add_record(record)
+            if record.entries and record.entries[0][0] == NEW_CALL:
+                self._superseded.setdefault(record.call_id, self.pop(record.call_id, None))
+            else:
+                self[record.call_id].add_record(record)
+
+    def take_finished(self, call_id: int) -> Attempts | None:
+        """Remove the attempts of a call that is being replayed."""
+        return (self._superseded if call_id in self._superseded else self).pop(call_id, None)
 
     def forgive(self, now: float = inf) -> None:
         """Give the poison calls new attempts after a while, or at once if the code has changed."""

@@ -28,6 +28,7 @@ from ..methods.unfinished_work import finish_tasks, warn_of_cancelled
 from ..stream_items import StreamItems
 from ..telemetry.events import CoalescedSpan
 from .attempts import call_id_of
+from .call_matching import MOVED
 from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX
 from .checksums import ChecksummedValues
 from .commits import BATCH_MAX
@@ -106,6 +107,9 @@ class JournaledExecutor(PlainExecutor):
         if may_repeat and (earlier := self._deduplicator.admit(call)) is not None:
             self._finish_skipped(earlier)
         else:
+            key = call.target.idempotency_key if may_repeat and log.is_replayed else None
+            if key is not None and key.position & MOVED:
+                attempts.separate_from_logged()
             if call.returns == STREAMING:
                 self._begin_stream(call)
             log.running_arguments = call.arguments

@@ -266,11 +266,10 @@ EMBEDDED_CALLER = """
 import asyncio, sys, zray
 
 async def main():
-    embedded = zray.embed(namespace="default")
-    embedded.attach_asyncio()
-    waiter = asyncio.ensure_future(zray.get_actor("order").finish.remote())
-    await asyncio.to_thread(sys.stdin.read)
-    await embedded.aclose(drain=0)
+    async with zray.embed(namespace="default") as embedded:
+        waiter = asyncio.ensure_future(zray.get_actor("order").finish.remote())
+        await asyncio.to_thread(sys.stdin.read)
+        await embedded.aclose(drain=0)
 
 asyncio.run(main())
 """

@@ -302,3 +302,19 @@ def test_the_records_of_finished_calls_go(kind, tmp_path):
     for _ in range(120):
         get(actor.run.remote(lambda _self: len(zray.step(bytes, 4 << 20))))
     assert sum(each.stat().st_blocks * 512 for each in tmp_path.rglob("*")) < 240 << 20
+
+
+@PLAIN
+def test_another_call_of_a_retried_task_has_its_own_steps(kind, world):
+    def body(self):
+        self.rows.append(zray.step(world.ask, "second"))
+        world.crash("actor")
+
+    def client(actor):
+        if world.has("task"):
+            return get(actor.__ray_call__.remote(body))
+        get(actor.run.remote(lambda _self: zray.step(world.ask, "first")))
+        return world.crash("task")
+
+    get(task.remote(client, actor := create(kind)))
+    assert get(actor.read.remote()) == world.answers
