@@ -31,7 +31,6 @@ from zray.session.routes import ActorRoute, HeldCall, HeldCalls
 from .. import current_task
 from ..execution_context import CallForm, ExecutionContext
 from ..methods.instance import Instance
-from ..recovery import put_checksums
 from ..recovery.attempt_log import AttemptLog, NewCall
 from ..recovery.attempts import Attempts
 from ..recovery.commit_watchdog import CommitWatchdog
@@ -166,9 +165,6 @@ class TurnHooks:
             self._parts.recorder.track(ref)
         elif get_ident() == self._thread and self.inputs is not None:
             self.inputs.append((ref.id, ref))
-
-    def on_put(self, ref: Any, /) -> None:
-        put_checksums.on_put(ref)
 
     def set_timer(self, payload: Any, delay_s: float, period_s: float | None) -> Any:
         assert self._fibers.turn is not None

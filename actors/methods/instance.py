@@ -417,11 +417,16 @@ class Instance:
             retries if retry_types else 0,
             retry_types,
         )
+        method.is_compared = retries != 0 and self._compares_items(overrides, options)
         if options and options.stall_timeout:
             method.stall_timeout_s = options.stall_timeout
         if options and options.batch_size:
             method.batch_size, method.batch_wait_s = options.batch_size, options.batch_wait or 0.0
         return method
+
+    def _compares_items(self, overrides: Mapping[str, Any], options: MethodOptions | None) -> bool:
+        any_attempt = overrides.get("any attempt", options and options.any_attempt)
+        return not (any_attempt or self.spec.is_journaled)
 
     def _function(self, name: str) -> Callable[..., Any]:
         if name == "__ray_ready__":

@@ -207,3 +207,15 @@ def test_another_actor_of_the_same_class_is_another_argument(make, kind, tmp_pat
     caller, ledger = make(kind), make("state")
     call = caller.run.remote(pay, ledger, [Echo.remote(), Echo.remote()])
     assert "other arguments" in str(call.exception())
+
+
+@KINDS
+def test_a_value_that_is_stored_once_per_process_raises_no_alarm(make, kind, tmp_path):
+    def pay(self, ledger):
+        is_first = attempt(tmp_path / "n") == 1
+        zray.get(ledger.run.remote(credit, self.stored[10] if is_first else zray.put(10)))
+        self.add(die() if is_first else 10)
+
+    caller, ledger = make(kind), make("state")
+    get(caller.run.remote(store, ledger))
+    check(caller, ledger, caller.run.remote(pay, ledger), differs=False)

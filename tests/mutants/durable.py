@@ -363,9 +363,9 @@ DURABLE = (
     ),
     Fault(
         "commits: a repeat's put values are ignored",
-        "actors/recovery/put_checksums.py",
-        "if ref not in _checksums:",
-        "if True:",
+        "actors/fingerprints.py",
+        "self.of_value(key, inputs) or _UNREADABLE",
+        "_UNREADABLE",
         _COMMITTED + "values_that_it_has_stored",
     ),
     Fault(
@@ -373,13 +373,13 @@ DURABLE = (
         "actors/recovery/attempts.py",
         "a == b or None in (a, b)",
         "a == b",
-        _COMMITTED + "earlier_incarnation_has_stored",
+        "tests/cluster/test_same_call.py -k once_per_process",
     ),
     Fault(
         "commits: put values that the caller cannot unpickle are refused",
-        "actors/recovery/put_checksums.py",
-        "except errors.SerializationError as",
-        "except errors.InternalError as",
+        "actors/fingerprints.py",
+        "except ZrayError:",
+        "except KeyError:",
         _COMMITTED + "cannot_unpickle",
     ),
 )

@@ -596,6 +596,16 @@ class Session:
                 " if its items do not depend on each other",
             )
             self.tasks.fail_item(batch, stream.number - batch.first, error)
+        elif (route := self.actors.by_number.get(stream.number)) is not None:
+            error = self.error_outcome(
+                "object",
+                f"method {name_of(route.pending[stream.number].method)} is not deterministic: its"
+                f" retry has not repeated the {stream.arrived} items that its first attempt had"
+                " yielded, so the rest of that stream is lost. Pass the method a seed, or give it"
+                " any_attempt=True if its items do not depend on each other",
+            )
+            if not self.actors.cancel_unsent(stream.number, error):
+                self.actors.fail(route, stream.number, error)
         stream.is_broken = True
 
     _HANDLERS: ClassVar[dict[type[messages.ToClient], Callable[..., None]]] = {

@@ -43,7 +43,6 @@ from zray.session.routes import ActorRoute
 
 from ... import current_task
 from ...execution_context import ExecutionContext
-from .. import put_checksums
 from ..call_log import CallLog
 from ..object_archive import Ref
 from ..outgoing_calls import OutgoingCalls
@@ -155,9 +154,6 @@ class InteractionLog:
         elif self._is_actor_thread() and (self._pins.is_replaying or self._log.commits.is_in_call):
             self._pins.created.append(weakref.ref(ref))
             self._tracker.baseline += self._log.is_replayed
-
-    def on_put(self, ref: Ref, /) -> None:
-        put_checksums.on_put(ref)
 
     def put(self, site: str, store: Callable[[], Ref]) -> Ref:
         label = f"put in {site}"
