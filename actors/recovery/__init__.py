@@ -20,7 +20,8 @@ Files (P = pure state machine, S = does I/O):
     step_values.py         P  the inputs and the stored outcome of a step
     actor_steps.py         S  writes the steps of a single actor to its journal
     checksums.py           P  the checksums of results, which detect divergence
-    put_checksums.py       S  the checksums of stored values that are passed to other actors
+    output_checksums.py    S  the fingerprints of one attempt's calls and items
+    passed_refs.py         S  compares the values of the references that attempts pass on
     checkpointer.py        S  writes checkpoints: the I/O layer of commits.py
     rng_state.py           S  saves, loads and switches the global random generators
     recorded_clocks.py     S  routes the clocks and os.urandom() through the determinant log
@@ -39,6 +40,7 @@ Files (P = pure state machine, S = does I/O):
     idempotency_keys.py    P  assigns idempotency keys, which outlast a caller's retry
     idempotent_calls.py    S  attaches those to this worker's outgoing calls
     dedup_table.py         P  the outcomes of calls with idempotency keys
+    call_matching.py       P  matches the calls of a retried task by their fingerprints
     deduplication.py       S  answers repeated calls from that table
     cancellation.py        S  keeps cancellations and deadlines from the outgoing calls
     context_switch.py      S  switches between the journaled actors of a shared worker

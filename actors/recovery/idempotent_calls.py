@@ -41,6 +41,7 @@ from zray.session.routes import ActorRoute, persistent, sending_key
 
 from .. import current_task
 from ..execution_context import ExecutionContext
+from ..method_warnings import warn_once
 from ..origins import running_origins
 from .idempotency_keys import MATCHING_VERSION, IdempotencyKeys, lane_at, lane_of
 
@@ -87,6 +88,11 @@ class IdempotentCalls:
         work = self._context.queue.running
         if work is None or work.task_class.runs_once:
             return b""
+        if work.reconstruct:
+            warn_once(
+                f"{execution.name} runs again because its result was lost, and so do its calls to"
+                " journaled actors. If they must not, give the task max_retries=0"
+            )
         return work.task_class.origin + execution.task_id
 
     def call(

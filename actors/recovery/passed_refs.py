@@ -20,15 +20,17 @@ from zray.protocol import outcome
 from zray.refs import ObjectRef
 from zray.session.reference_counter import RefKey
 
+from .. import current_task
 from ..fingerprints import Fingerprints, Mark
+from ..method_warnings import warn_once
 from ..origins import Origins
 from .attempts import Attempts
 
 _PREFIX = "the value of "
 _OTHER = "passed on a reference whose value differs from that of the earlier attempt"
 _UNKNOWN = (
-    "read a reference that the earlier attempt had passed on before its value was recorded"
-    " (wait for such a reference before you pass it)"
+    "runs again, and reads a reference that its earlier attempt had passed on while it was pending."
+    " If that value may differ, its receiver may have the first one: compute it in zray.step()"
 )
 _of_older = WeakKeyDictionary[ObjectRef[Any], int]()
 """The fingerprints of the state's own references, such as weights that each call passes."""
@@ -132,8 +134,10 @@ class PassedRefs:
             self._due.pop(key, None)
             if (expected := self._expected.pop(key, None)) is not None:
                 if expected.checksum is None:
-                    return _UNKNOWN
-                if expected.checksum != self._value(key):
+                    # The first call has usually never left, so a refusal would mostly be wrong.
+                    running = current_task.current()
+                    warn_once(f"{running.name if running else 'a method'} {_UNKNOWN}")
+                elif expected.checksum != self._value(key):
                     return _OTHER
         return ""
 

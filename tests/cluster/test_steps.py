@@ -318,3 +318,17 @@ def test_another_call_of_a_retried_task_has_its_own_steps(kind, world):
 
     get(task.remote(client, actor := create(kind)))
     assert get(actor.read.remote()) == world.answers
+
+
+@PLAIN
+def test_a_repeat_may_read_a_result_that_was_pending_when_it_was_passed(kind, world, capfd):
+    def body(_self, ledger):
+        reply = ledger.add.remote(ref := task.remote(world.block, "restarted"))
+        zray.wait([reply], timeout=0.01)
+        world.crash()
+        world.mark("restarted")
+        return zray.get([ref, reply])
+
+    assert get(create(kind).run.remote(body, create("state"))) == [None, None]
+    stderr = Stderr(capfd)
+    wait_until(lambda: stderr.count("while it was pending"))

@@ -252,7 +252,7 @@ DURABLE = (
     Fault(
         "commits: a repeat gets no items",
         "actors/recovery/deduplication.py",
-        "call.items = StreamItems(self._make_item, _item_size, dedup_table.BYTES_MAX)",
+        "call.items = StreamItems(self._make_item, self.table.bytes_max)",
         "pass",
         _COMMITTED + "items_of_its_first_stream",
     ),

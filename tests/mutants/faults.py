@@ -8,12 +8,15 @@ from tests.mutants.durable import DURABLE
 from tests.mutants.failover import HOMES
 from tests.mutants.fast_paths import SHORT_WAYS
 from tests.mutants.fault import Fault
+from tests.mutants.fingerprints import FINGERPRINTS
 from tests.mutants.months import MONTHS
 from tests.mutants.plain_python import PLAIN_PYTHON
 from tests.mutants.raft import VOTERS
 from tests.mutants.recovery import RECOVERY
 from tests.mutants.retention import RETENTION
+from tests.mutants.retried_calls import RETRIED_CALLS
 from tests.mutants.simulated import SIMULATED
+from tests.mutants.steps import STEPS
 from tests.mutants.submission import SUBMISSION
 from tests.mutants.toolkit import TOOLKIT
 from tests.mutants.transfers import TRANSFERS
@@ -281,4 +284,7 @@ FAULTS = (
     *MONTHS,
     *PLAIN_PYTHON,
     *ADDRESSES,
+    *STEPS,
+    *FINGERPRINTS,
+    *RETRIED_CALLS,
 )
