@@ -139,10 +139,7 @@ class CallExecutor:
                         )
                     break
                 except BaseException as error:
-                    is_retried = use_retry(method, call, running, error)
-                    if call.before_retry and (is_retried or instance.is_crash(error)):
-                        call.before_retry(error, is_retried)
-                    if not is_retried:
+                    if not _prepare_retry(instance, method, call, running, error):
                         raise
             if call.returns == 1:  # Inlines _reply_value().
                 result = self.values.make_outcome(value, client, number, call.method)
@@ -151,10 +148,8 @@ class CallExecutor:
                 self._reply_value(call, running, value)
         except BaseException as error:
             self.handle_error(instance, call, running, label, error, yielded)
-            if label and span is None:
-                self._record_failure(running, error)
-            elif label and span is not None:
-                span.close(_now(), failed=not isinstance(error, SystemExit))
+            if label:
+                self._record_failure(running, error, span)
         else:
             if span is None:
                 self.record_event(CALL, label, client, number, running.started_at, _now())
@@ -212,9 +207,14 @@ class CallExecutor:
         self.context.runtime.hooks.on_unreplayable()  # A replay would return the value.
         raise task_cancelled(f"call {label} was cancelled", running.submitter, running.number)
 
-    def _record_failure(self, running: Execution, error: BaseException) -> None:
+    def _record_failure(
+        self, running: Execution, error: BaseException, span: CoalescedSpan | None = None
+    ) -> None:
         """Record the event of a call that raised. An exit does not count as a failure."""
         call, failed = (running.submitter, running.number), not isinstance(error, SystemExit)
+        if span is not None:
+            span.close(_now(), failed=failed)
+            return
         self.record_event(CALL, running.name, *call, running.started_at, _now(), failed=failed)
 
     def _load(self, call: ActorCall, method: Method) -> Arguments:
@@ -337,6 +337,16 @@ class CallExecutor:
         """Reply to a call that was cancelled before it started."""
         result = self.cancelled_outcome(call.client, call.number, call.target.name)
         self.reply_all(call, result)
+
+
+def _prepare_retry(
+    instance: Instance, method: Method, call: ActorCall, running: Execution, error: BaseException
+) -> bool:
+    """Do as use_retry() does, and tell the call's steps of any retry that may follow."""
+    is_retried = use_retry(method, call, running, error)
+    if call.before_retry and (is_retried or instance.is_crash(error)):
+        call.before_retry(error, is_retried)
+    return is_retried
 
 
 def use_retry(method: Method, call: ActorCall, running: Execution, error: BaseException) -> bool:

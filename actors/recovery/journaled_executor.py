@@ -104,12 +104,9 @@ class JournaledExecutor(PlainExecutor):
             log.append(call)
         if self._reply_log.recovered:
             self._on_new_call(call)
-        if may_repeat and (earlier := self._deduplicator.admit(call)) is not None:
+        if may_repeat and (earlier := self._admit(call)) is not None:
             self._finish_skipped(earlier)
         else:
-            key = call.target.idempotency_key if may_repeat and log.is_replayed else None
-            if key is not None and key.position & MOVED:
-                attempts.separate_from_logged()
             if call.returns == STREAMING:
                 self._begin_stream(call)
             log.running_arguments = call.arguments
@@ -122,6 +119,12 @@ class JournaledExecutor(PlainExecutor):
             log.busy_s += _now() - log.started_at
             if log.busy_s > REPLAY_S_MAX or log.nbytes + self._pins.nbytes > LOG_BYTES_MAX:
                 self._checkpointer.write_if_due()
+
+    def _admit(self, call: ActorCall) -> list[Reply] | None:
+        earlier, key = self._deduplicator.admit(call), call.target.idempotency_key
+        if key is not None and key.position & MOVED and self._log.is_replayed:
+            self._attempts.separate_from_logged()
+        return earlier
 
     def _take_over(self, call: ActorCall) -> tuple[bytes | None, object]:
         """Take over a call's arguments, unless the journal owns them already."""

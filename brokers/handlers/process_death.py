@@ -77,8 +77,7 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
             _record_failed_start(node, worker, worker_state, reason)
         if worker_state.had_at_most_once_tasks:
             task_log = node.workers.task_log(worker)
-        if worker.killed and not node.actor_manager.may_restart(process_id):
-            _warn_of_open_calls(node, worker)
+        _warn_of_open_calls(node, worker)
         if _has_crashed(worker, worker_state) and _should_record_crash(node, process_id):
             _record_death(
                 node, WORKER_DIED, worker.label, reason, worker=process_id, process=process
@@ -101,7 +100,8 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
 
 
 def _warn_of_open_calls(node: Node, worker: WorkerProcess) -> None:
-    if node.workers.count_open_calls(worker):
+    is_final = worker.killed and not node.actor_manager.may_restart(worker.process)
+    if is_final and node.workers.count_open_calls(worker):
         node.log_forwarder.warn(job_of(worker.env), killed_in_call(worker.label))
 
 

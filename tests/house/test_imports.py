@@ -39,7 +39,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     (
         *("zray.actor", "zray.actor.*", "zray.api", "zray.context", "zray.remote_function"),
         *("zray.decorators", "zray.signatures", "zray.state", "zray.dag", "zray.logging_config"),
-        *("zray.supervision", "zray.keyed_actors", "zray.groups*", "zray.topics*"),
+        *("zray.steps", "zray.supervision", "zray.keyed_actors", "zray.groups*", "zray.topics*"),
         *("zray.compat.legacy_handles", "zray.compat.legacy_revivals"),
         *("zray.compat.legacy_outputs", "zray.compat.legacy_results"),
         "zray.compat.legacy_content_hash",

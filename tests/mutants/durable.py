@@ -221,8 +221,8 @@ DURABLE = (
     Fault(
         "keys: a call that has sent is not finished in the next run",
         "actors/keyed/turn_hooks.py",
-        "self._open_calls.open(turn)",
-        "pass",
+        "                self._open_calls.open(turn)\n",
+        "",
         "tests/cluster/test_key_turns.py::"
         "test_an_interrupted_call_finishes_with_the_values_that_it_has_sent",
     ),
@@ -350,8 +350,8 @@ DURABLE = (
     Fault(
         "commits: a short stream stops with its consumer",
         "actors/generators.py",
-        "if spare and outbound",
-        "if False and outbound",
+        "is_cut = not has_died or",
+        "is_cut = True or",
         _COMMITTED + "short_stream",
     ),
     Fault(

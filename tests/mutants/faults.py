@@ -9,6 +9,7 @@ from tests.mutants.failover import HOMES
 from tests.mutants.fast_paths import SHORT_WAYS
 from tests.mutants.fault import Fault
 from tests.mutants.fingerprints import FINGERPRINTS
+from tests.mutants.journal_safety import JOURNAL_SAFETY
 from tests.mutants.months import MONTHS
 from tests.mutants.plain_python import PLAIN_PYTHON
 from tests.mutants.raft import VOTERS
@@ -285,6 +286,7 @@ FAULTS = (
     *PLAIN_PYTHON,
     *ADDRESSES,
     *STEPS,
+    *JOURNAL_SAFETY,
     *FINGERPRINTS,
     *RETRIED_CALLS,
 )

@@ -137,8 +137,8 @@ RECOVERY = (
     Fault(
         "arguments in shared memory are released when their call ends",
         "actors/recovery/call_log.py",
-        "self.pins.pin_arguments(call.arguments)\n            if self.queue",
-        "pass\n            if self.queue",
+        "self.pins.pin(stored)",
+        "pass",
         _RECOVERY + "test_large_arguments_are_available_for_replay",
     ),
     Fault(
