@@ -95,6 +95,7 @@ class ExecutionContext(ABC):
         self.events = EventReporter(runtime)
         self.values = ValueIO(runtime)
         self.fingerprints = self.values.fingerprints
+        runtime.hooks.on_put = self.values.fingerprints.on_put
         self.values.on_error = self.events.record_error
         self.streams = GeneratorRunner(self.values, self.outbound)
         self.main_thread = threading.get_ident()

@@ -46,7 +46,8 @@ class Fingerprints:
         """Return the fingerprint of a value.
 
         Args:
-            opaque: the id() of each object that counts only by its class, as a lock does.
+            opaque: the id() of each object that counts only by its class, as a lock does. With
+                any, so do the clients of libraries.
         """
         if (checksum := hash_of_atoms(value)) is None:
             inputs: list[RefKey] = []
@@ -105,6 +106,11 @@ class Fingerprints:
         running_origins().is_compared = True
         self.runtime.hooks.on_work = self.on_work
 
+    def follow_task(self) -> None:
+        """Record the origins of the running task, whose calls a journaled actor may compare."""
+        running_origins().is_followed = True
+        self.runtime.hooks.on_work = self.on_work
+
     def end(self) -> None:
         """Stop recording, after a task."""
         self.runtime.hooks.on_work = None
@@ -124,7 +130,7 @@ class Fingerprints:
         checksum = origins.journaled_calls.pop(get_ident(), 0)
         if checksum and type(callee) is ActorMethod and callee._route.is_journaled:
             origins.add(number, Origin(checksum))
-        elif origins.is_compared or self.runtime.hooks.recorder is not None:
+        elif origins.is_compared or origins.is_followed or self.runtime.hooks.recorder is not None:
             inputs: list[RefKey] = []
             is_encoded = args and isinstance(args[0], Arguments)
             values = args[0].plain if is_encoded else (args, kwargs) if kwargs else args
@@ -197,6 +203,14 @@ class Fingerprints:
         identity = route.identity if is_stable or route.durable else None
         name = handle._name if type(handle) is ActorMethod else not identity and handle._class_name
         return identity, handle._key, name
+
+
+def is_inherited(mark: Mark) -> bool:
+    """Return whether a mark is the id of an object that the running task's attempts all get."""
+    execution = current_task.current()
+    if type(mark) is not bytes or execution is None:
+        return False
+    return is_external_process(owner_of(mark)) or owner_of(mark) == execution.submitter
 
 
 def extended(prefix: int, item: int) -> int:

@@ -147,8 +147,10 @@ class GeneratorRunner:
     def _runs_on(self, call: ActorCall, backlog: int, unread: int) -> bool:
         """Return whether a generator without a consumer goes on. It may be endless."""
         has_died = self.outbound.has_consumer_died(call.client, call.number)
-        if call.outlives_caller and not call.is_cancelled:
-            if (has_died or _is_orphan(call)) and unread <= GENERATOR_BACKLOG_MAX:
+        if (call.outlives_caller or call.must_finish) and not call.is_cancelled:
+            # A repeat does not know why its reader has gone.
+            is_implicit = has_died or call.must_finish or _is_orphan(call)
+            if is_implicit and unread <= GENERATOR_BACKLOG_MAX:
                 return True
             assert call.execution is not None
             warn_once(

@@ -116,7 +116,6 @@ class ValueIO:
         self._credit: dict[tuple[bytes, int | str], int] = {}
         """The bytes that each caller accepts eagerly from each function (eager_results.py)."""
         self.fingerprints = Fingerprints(runtime)
-        runtime.hooks.on_put = self.fingerprints.on_put
         self._old_checksums = ResultChecksums(runtime)
         self._serials = itertools.count()
 

@@ -159,6 +159,7 @@ class OpenCalls:
         for row in sorted(rows, key=lambda each: each.migrated_order):
             client, *fields = row.call
             call = ActorCall(client, instance.incarnation, instance.actor, *fields)
+            call.must_finish = True
             has_caller = row.actor == instance.actor
             for each in members_of(call) if has_caller else ():
                 self.admit(each, None)

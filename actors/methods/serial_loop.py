@@ -20,6 +20,7 @@ import selectors
 import threading
 import time
 from collections.abc import Callable, Generator
+from concurrent.futures import ThreadPoolExecutor
 from types import MethodType
 from typing import TYPE_CHECKING, Any
 
@@ -57,6 +58,14 @@ class _Selector(selectors.DefaultSelector):  # gevent removes EpollSelector.
         return self._select(timeout)
 
 
+class _Loop(asyncio.SelectorEventLoop):
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
+        """Let the thread of a step see its id."""
+        if current_task.step() and (executor is None or isinstance(executor, ThreadPoolExecutor)):
+            return super().run_in_executor(executor, contextvars.copy_context().run, func, *args)
+        return super().run_in_executor(executor, func, *args)
+
+
 class SerialLoop:
     """One actor's loop, which one thread at a time may drive.
 
@@ -68,7 +77,7 @@ class SerialLoop:
     def __init__(self, context: ExecutionContext, on_ready: Callable[[], None]) -> None:
         self._context, self._on_ready, self._watcher = context, on_ready, _watcher()
         self._selector = _Selector(self._select)
-        self._loop = asyncio.SelectorEventLoop(self._selector)
+        self._loop = _Loop(self._selector)
         context.watch_tasks(self._loop)
         self._is_done: Callable[[], object] = bool
         self._is_closed = self._is_killed = False

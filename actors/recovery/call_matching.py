@@ -30,6 +30,8 @@ from zray.protocol.method_names import POSITION_BYTES
 
 MOVED = 1 << 63
 """This bit is set in the position of an entry whose call has found its own position taken."""
+NESTED_BITS = (1 << 28) - 1
+"""The part of a fingerprint that covers nested references. It is 0 if their origins are unknown."""
 
 
 class Callee(NamedTuple):
@@ -80,8 +82,8 @@ class CallMatcher:
         self._attempt = attempt
         self.claimed: dict[int, int] = {}
         """The entry that answers each position, except for calls that have run at their own."""
-        self._unclaimed = defaultdict[Callee, OrderedDict[int, bool]](OrderedDict)
-        """The candidates, oldest first, each with whether it has returned None."""
+        self._unclaimed = defaultdict[Callee, OrderedDict[int, tuple[int, bool]]](OrderedDict)
+        """The candidates, oldest first, each with its fingerprint and whether it returned None."""
         self._unmatched = defaultdict[tuple[Callee, int], OrderedDict[int, None]](OrderedDict)
         """The same entries by fingerprint."""
         self._deferred = defaultdict[tuple[Callee, int], dict[int, Claim]](dict)
@@ -99,7 +101,7 @@ class CallMatcher:
         claim = next((each for each in claims if each.attempt == self._attempt), None)
         same = callee, claims[0].fingerprint
         if claim is None:
-            self._unclaimed[callee][position] = is_none
+            self._unclaimed[callee][position] = claims[0].fingerprint, is_none
             self._unmatched[same][position] = None
             return
         self._unclaimed[callee].pop(position, None)
@@ -131,15 +133,23 @@ class CallMatcher:
                 break
         candidates = self._unclaimed.get(callee)
         if candidates and callee.key not in self._diverged:
-            position, is_none = next(iter(candidates.items()))
+            position, (fingerprint, is_none) = next(iter(candidates.items()))
+            if not claim.redeems and _may_be_equal(fingerprint, claim.fingerprint):
+                claim = claim._replace(fingerprint=fingerprint, arguments=b"")
+                return Match(Verdict.REPEAT, position, claim)
             if is_none and may_defer:
                 return Match(Verdict.DEFER, position, claim)
+            del candidates[position]  # The calls beyond those of the earlier attempt must run.
             return Match(Verdict.REFUSE_DEFERRED if claim.redeems else Verdict.REFUSE, 0, claim)
         if claim.redeems:
             if not claim.arguments:
                 return Match(Verdict.REFUSE_DEFERRED, 0, claim)
             self._redeemed.add(claim.redeems)  # The rest of a batch is matched before this runs.
         return Match(Verdict.RUN, _moved(claim) if is_taken else claim.position, claim)
+
+
+def _may_be_equal(first: int, second: int) -> bool:
+    return first & ~NESTED_BITS == second or second & ~NESTED_BITS == first
 
 
 def _moved(claim: Claim) -> int:

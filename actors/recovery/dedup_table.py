@@ -44,8 +44,8 @@ from .call_matching import MOVED, Callee, CallMatcher, Claim
 from .idempotency_keys import LANE_LEN, MATCHING_VERSION
 
 BYTES_MAX = knobs.raises(1 << 30)
-"""The size of the results that a journaled actor keeps for all unfinished tasks and calls, or a
-quarter of its node's object store if that is less. A repeat of an evicted call raises
+"""The size of the results that a journaled actor keeps for all unfinished tasks and calls, or
+half of its node's object store if that is less. A repeat of an evicted call raises
 CallRecoveryError."""
 _SMALL_BYTES = 4096
 """An entry is large if it is longer, or if it has an outcome in shared memory."""
@@ -151,7 +151,7 @@ class DedupTable:
         a million calls, and the garbage collector must not scan them."""
         self.marks: dict[ParentId, dict[int, int]] = {}
         """The low-water marks by parent and lane."""
-        self.bytes_max = min(BYTES_MAX, store_bytes // 4)
+        self.bytes_max = min(BYTES_MAX, store_bytes // 2)
         self._small_bytes = 0
         self._small_bytes_of: dict[ParentId, int] = {}
         self._large: dict[ParentId, dict[int, _Large]] = {}

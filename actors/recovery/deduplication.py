@@ -45,7 +45,7 @@ from ..stream_items import StreamItems
 from . import dedup_table
 from .attempts import LOST_RESULT
 from .call_log import CallLog
-from .call_matching import MOVED, Claim, Match, Verdict
+from .call_matching import MOVED, NESTED_BITS, Claim, Match, Verdict
 from .dedup_table import IN_MEMORY, RETURNED_NONE, DedupTable, FinishedCall, callee_of, claim_of
 from .idempotency_keys import parent_id_of
 
@@ -282,7 +282,7 @@ class Deduplicator:
         if has_refs:
             with self._interactions.suspended():
                 parts = self._of_references(call.arguments)
-            fingerprint = self._context.fingerprints.of((fingerprint, *parts))
+            fingerprint ^= self._context.fingerprints.of((*parts,)) & ~NESTED_BITS
         return Claim(attempt, key.position, fingerprint)
 
     def _of_references(self, arguments: bytes) -> list[int]:

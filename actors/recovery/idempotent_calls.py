@@ -41,8 +41,10 @@ from zray.session.routes import ActorRoute, persistent, sending_key
 
 from .. import current_task
 from ..execution_context import ExecutionContext
+from ..fingerprints import is_inherited
 from ..method_warnings import warn_once
 from ..origins import running_origins
+from .call_matching import NESTED_BITS
 from .idempotency_keys import MATCHING_VERSION, IdempotencyKeys, lane_at, lane_of
 
 _READY = "__ray_ready__"
@@ -187,7 +189,15 @@ class IdempotentCalls:
             self._checked = state
             has_journaled = any(each.is_journaled for each in [*routes.values()])
             if has_journaled and version.in_use() >= MATCHING_VERSION:
-                self._context.fingerprints.begin()
+                self._context.fingerprints.follow_task()
+
+    def _fingerprint_of(self, values: tuple[Any, ...]) -> int:
+        fingerprints = self._context.fingerprints
+        checksum, marks, _refs = fingerprints.split(values)
+        if not marks:
+            return checksum
+        is_known = all(type(each) is int or is_inherited(each) for each in marks)
+        return checksum & ~NESTED_BITS | (fingerprints.of(marks) & NESTED_BITS if is_known else 0)
 
     def _tag_of(
         self,
@@ -207,9 +217,11 @@ class IdempotentCalls:
         if kwargs:
             values += tuple(chain.from_iterable(sorted(kwargs.items())))
         if has_refs := ObjectRef in map(type, values):
-            fingerprint = of(tuple(... if type(each) is ObjectRef else each for each in values))
+            fingerprint = self._fingerprint_of(
+                tuple(... if type(each) is ObjectRef else each for each in values)
+            )
         else:
-            fingerprint = of(values)
+            fingerprint = self._fingerprint_of(values)
             # The origin of the reply needs no second pass over the arguments.
             origin = of((route.identity, method, fingerprint))
             running_origins().journaled_calls[threading.get_ident()] = origin

@@ -42,7 +42,7 @@ class End(NamedTuple):
     side_effect: str = ""
     """RunningStep.side_effect."""
     elapsed_s: float = 0.0
-    """The time since the start of the attempt."""
+    """The time since the first step of the attempt."""
 
 
 class StepTable:
@@ -50,15 +50,20 @@ class StepTable:
 
     def __init__(self, entries: Iterable[Sequence[Any]], add: Callable[[Any], None]) -> None:
         self._add = add
+        self.is_strict = True
+        """False in a retry for retry_exceptions, whose state and values are new."""
         self.starts: dict[int, Start] = {}
         self.ends: dict[int, End] = {}
         """In the order in which the steps have ended."""
+        self._begun_before: dict[int, int] = {}
+        """The number of steps that had begun when each one ended."""
         for kind, position, *fields in entries:
             self.ends.pop(position, None)
             if kind == STARTED:
                 self.starts[position] = Start(kind, position, *fields)
             elif kind != RETRIED:
                 self.ends[position] = End(kind, position, *fields)
+                self._begun_before[position] = len(self.starts)
         self._ranks = {position: rank for rank, position in enumerate(self.ends)}
         self._unmatched = dict(self.starts)
         self._index = defaultdict[tuple[int | None, int | None, int], deque[Start]](deque)
@@ -67,6 +72,7 @@ class StepTable:
             self._index[each.fingerprint, each.branch, each.outer].append(each)
             self._index[each.fingerprint, None, each.outer].append(each)
             self._index[None, each.branch, each.outer].append(each)
+            self._index[None, None, each.outer].append(each)
 
     def _first_unmatched(
         self, fingerprint: int | None, branch: int | None, outer: int
@@ -82,7 +88,11 @@ class StepTable:
             if (earlier := self._first_unmatched(fingerprint, wanted, outer)) is not None:
                 return self._unmatched.pop(earlier.position)
         # Other tasks may yet come to their steps, and the function of a step may do anything.
-        if not outer and (due := self._first_unmatched(None, branch, 0)) is not None:
+        if (
+            self.is_strict
+            and not outer
+            and (due := self._first_unmatched(None, branch, 0)) is not None
+        ):
             how = "with other arguments" if due.name == name else f"in place of {due.name}"
             return f"taken the step {name} {how}"
         position = len(self.starts) + 1
@@ -97,6 +107,16 @@ class StepTable:
         """Return the place of a step in the order in which earlier attempts have ended theirs."""
         return self._ranks.get(position, len(self._ranks) + position)
 
+    def is_due(self, position: int) -> bool:
+        """Return whether this attempt has taken all steps that had begun when this one ended."""
+        first = self._first_unmatched(None, None, 0)
+        return (
+            first is None
+            or not self.is_strict
+            or first.position > self._begun_before.get(position, 0)
+        )
+
     def left_out(self) -> str:
         """Return the name of a step that only an earlier attempt has taken so far, or ""."""
-        return next((each.name for each in self._unmatched.values() if not each.outer), "")
+        first = self._first_unmatched(None, None, 0)
+        return first.name if first is not None and self.is_strict else ""

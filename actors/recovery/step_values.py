@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pickle
+import random
+import sys
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from functools import partial
 from itertools import islice
-from operator import is_
 from types import BuiltinFunctionType, CellType, FunctionType, MethodType
 from typing import Any
 
@@ -50,9 +52,9 @@ def inputs_of(function: Any, enclosing: tuple[Any, ...] = ()) -> list[Any]:
             yield from inputs_of(each, (*enclosing, function)) if is_function else (each,)
 
     if isinstance(function, partial):
-        names = tuple(sorted(function.keywords))
+        names = sorted(function.keywords)
         arguments = (*function.args, *map(function.keywords.get, names))
-        return [*inputs_of(function.func, enclosing), names, *expand(arguments)]
+        return [*inputs_of(function.func, enclosing), ",".join(names), *expand(arguments)]
     if isinstance(function, FunctionType):
         cells = (each for each in function.__closure__ or () if each != CellType())
         captured = [each.cell_contents for each in cells]
@@ -100,38 +102,43 @@ def keep_code(unfinished: Iterable[Attempts]) -> None:
 class ChangeWatch:
     """Notices a step's changes of its actor's attributes and of its inputs, one level deep."""
 
-    def __init__(self, value: Any, transient: Container[str], inputs: list[Any]) -> None:
-        self._value, self._transient, self._inputs = value, transient, inputs
+    def __init__(self, value: Any, transient: Container[str], call: Callable[[], Any]) -> None:
+        self._value, self._transient, self._call = value, transient, call
+        self._kept: list[Any] = []
+        """Keeps the ids in use."""
         self._before = self._read()
 
-    def _read(self) -> dict[str, list[Any]]:
-        seen, resources = dict[str, list[Any]](), {id(self._value)}
+    def _read(self) -> dict[str, Any]:
+        seen, resources = dict[str, Any](), {id(self._value)}
         for name, each in attributes_of(self._value).items():
             if name in self._transient:
                 resources.add(id(each))
             else:
-                seen[f"self.{name}"] = [_contents_of(each)]
-        seen["an argument"] = [
-            _contents_of(each) for each in self._inputs if id(each) not in resources
-        ]
-        return seen
+                seen[f"self.{name}"] = self._summary_of(each), _state_of_generator(each)
+        inputs = (each for each in inputs_of(self._call) if id(each) not in resources)
+        return seen | {"an argument": [*map(self._summary_of, inputs)]}
+
+    def _summary_of(self, value: Any) -> Any:
+        members: Collection[Any] = ()
+        if type(value) is str:
+            return value
+        if isinstance(value, dict):
+            members = dict.values(value)
+        elif type(value) in (list, set, deque):
+            members = value
+        elif is_dataclass(type(value)):
+            members = [getattr(value, each.name, None) for each in fields(value)]
+        self._kept += (parts := [value, *islice(members, _MEMBERS_MAX)])
+        is_array = type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
+        has_bytes = is_array and not (value.dtype.hasobject or value.dtype.names)
+        return len(members), [*map(id, parts)], has_bytes and value.flat[:_MEMBERS_MAX].tobytes()
 
     def changed(self) -> str:
         """Return the name of something that has changed, or ""."""
         before, after = self._before, self._read()
-        for name, contents in before.items():
-            for (old_len, old), (new_len, new) in zip(contents, after.get(name, ()), strict=False):
-                if old_len != new_len or not all(map(is_, old, new)):
-                    return name
-        return min(before.keys() ^ after.keys(), default="")
+        return next((name for name in before | after if before.get(name) != after.get(name)), "")
 
 
-def _contents_of(value: Any) -> tuple[int, list[Any]]:
-    members: Collection[Any] = ()
-    if isinstance(value, dict):
-        members = dict.values(value)
-    elif type(value) in (list, set, deque):
-        members = value
-    elif is_dataclass(type(value)):
-        members = [getattr(value, each.name, None) for each in fields(value)]
-    return len(members), [value, *islice(members, _MEMBERS_MAX)]
+def _state_of_generator(value: Any) -> Any:
+    kinds = random.Random, getattr(sys.modules.get("numpy.random"), "Generator", None)
+    return type(value) in kinds and pickle.dumps(value)

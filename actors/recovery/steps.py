@@ -16,6 +16,7 @@ import types
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Container, Generator
 from contextlib import contextmanager
+from functools import partial
 from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import Any, NamedTuple, NoReturn
@@ -26,6 +27,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.packing import packb
 from zray.serialization.blob import PLAIN
 from zray.serialization.instance_state import StateCodec
+from zray.serialization.start_hook import attributes_of
 from zray.steps import inside, run_unrecorded
 
 from .. import current_task
@@ -40,6 +42,8 @@ _SETTLE_ITERATIONS = 10
 """The iterations of the loop in which one repeated outcome reaches its waiters before the next."""
 _CANCEL_SLACK_S = 10.0
 """A repeat gets this much more time than the first attempt to cancel a step again."""
+_START_SLACK_S, _POLL_S = 1.0, 0.002
+"""The same for the start of a concurrent step, which a repeat in another order never makes."""
 _CODEC = RunningStep("", position=-1)
 """Pickling may import modules that read the clocks, which only one of two attempts does."""
 
@@ -56,7 +60,7 @@ class _Run(NamedTuple):
     start: Start
     step: RunningStep
     generators: bytes
-    inputs: list[Any]
+    call: Callable[[], Any]
 
 
 class Steps(ABC):
@@ -66,6 +70,7 @@ class Steps(ABC):
         self._context, self._log, self._attempts = context, log, log.running
         self._parent_id, self._call, self._label = parent_id, log.call, log.label
         self._execution = current_task.current()
+        self._began_at = _now()
         self._order = _CompletionOrder()
         self._failed: tuple[int, int] | None = None
         """The position of the latest step and the id() of its exception, if it has raised."""
@@ -111,7 +116,7 @@ class Steps(ABC):
             self._end(run, RAISED, self._encode_error(start, error), is_awaited=False)()
             raise
         self._end(run, RETURNED, data, is_awaited=False)()
-        return value
+        return self._unshared(run, value, data)
 
     @calls_user_code
     async def _run_async(self, call: Callable[[], Any], start: Start | None) -> Any:
@@ -120,7 +125,7 @@ class Steps(ABC):
         start, table = start or self._begin(call), self._attempts.steps
         end = table.ends.get(start.position)
         if end is not None or self._order.is_busy:
-            await self._order.turn(table.rank(start.position))
+            await self._order.turn(table.rank(start.position), partial(self._is_due, end))
         if end is not None and end.kind != CANCELLED:
             return self._repeat(start, end)
         if end is not None:  # The method's own timeout or race will cancel it again.
@@ -147,14 +152,23 @@ class Steps(ABC):
             await _share(self._end(run, RAISED, data, is_awaited=True))
             raise
         await _share(self._end(run, RETURNED, data, is_awaited=True))
-        return value
+        return self._unshared(run, value, data)
+
+    def _is_due(self, end: End | None) -> bool:
+        """Return False while a timer of the method may start a step, as in a hedged request."""
+        if end is None or self._attempts.steps.is_due(end.position):
+            return True
+        return self._elapsed_s() > end.elapsed_s + _START_SLACK_S
+
+    def _elapsed_s(self) -> float:
+        return _now() - self._began_at
 
     def _begin(self, call: Callable[[], Any]) -> Start:
         self._log.refuse(self._attempts.refusal)
         value, transient, _codec = self._state()
-        attributes = getattr(value, "__dict__", {})
+        attributes = attributes_of(value)
         resources = (value, *(each for name, each in attributes.items() if name in transient))
-        opaque = {id(each) for each in resources if type(each) not in PLAIN}
+        opaque = {*map(id, resources)}
         fingerprint = self._context.fingerprints.of(inputs_of(call), opaque=opaque)
         outer = current_task.step()
         start = self._attempts.steps.begin(
@@ -169,15 +183,15 @@ class Steps(ABC):
     def _new_run(self, start: Start, call: Callable[[], Any]) -> _Run:
         identity = packb((self._parent_id, start.position, start.fingerprint))
         step = RunningStep(blake2b(identity, digest_size=16).hexdigest(), start.position)
-        return _Run(start, step, self._dump_generators(), inputs_of(call))
+        return _Run(start, step, self._dump_generators(), call)
 
     def _end(self, run: _Run, kind: int, data: bytes, *, is_awaited: bool) -> Callable[[], None]:
         if not self._is_in_call() or self._context.exiting is not None:
             return lambda: None
-        start, step, before, _inputs = run
+        start, step, before, _call = run
         self._check_side_effects(start, step)
         generators = b"" if (after := self._dump_generators()) == before else after
-        elapsed_s = _now() - self._execution.started_at if self._execution else 0.0
+        elapsed_s = self._elapsed_s()
         self._attempts.steps.end(
             End(kind, start.position, data, is_awaited, generators, step.side_effect, elapsed_s)
         )
@@ -221,6 +235,7 @@ class Steps(ABC):
             self._write(None)
         if is_in_place:
             self._attempts.rewind_steps()
+            self._attempts.steps.is_strict = False
             self._context.runtime.hooks.on_unreplayable()
 
     # -- Outcomes --------------------------------------------------------------------------------
@@ -235,6 +250,14 @@ class Steps(ABC):
             )
         return b"".join(encoded.parts)
 
+    def _unshared(self, run: _Run, value: Any, data: bytes) -> Any:
+        """Copy a result that is an attribute or an input, because a repeat gets a copy too."""
+        state = self._state()
+        known = (*attributes_of(state.value).values(), *inputs_of(run.call))
+        is_shared = type(value) not in PLAIN and id(value) in map(id, known)
+        with inside(_CODEC):
+            return state.codec.loads(data) if is_shared else value
+
     def _encode_error(self, start: Start, error: Exception) -> bytes:
         self._failed = start.position, id(error)
         with inside(_CODEC):
@@ -246,7 +269,7 @@ class Steps(ABC):
     def _watching(self, run: _Run) -> Generator[None]:
         """Run a step's own code, up to its end or its next await."""
         value, transient, _codec = self._state()
-        watch, execution = ChangeWatch(value, transient, run.inputs), self._execution
+        watch, execution = ChangeWatch(value, transient, run.call), self._execution
         assert execution is not None
         outer, execution.step = execution.step, run.step
         try:
@@ -311,25 +334,29 @@ class _CompletionOrder:
     """Lets the waiting steps of a repeat go on in their first order, so that a race ends alike."""
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._waiting: list[tuple[int, int, asyncio.Future[None], Callable[[], bool]]] = []
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @property
     def is_busy(self) -> bool:
         return bool(self._waiting)
 
-    async def turn(self, rank: int) -> None:
+    async def turn(self, rank: int, is_due: Callable[[], bool]) -> None:
         loop = asyncio.get_running_loop()
         if loop is not self._loop or not self._waiting:  # A plain method may run several loops.
             self._loop, self._waiting = loop, []
             loop.call_soon(self._release, _SETTLE_ITERATIONS)
         future = loop.create_future()
-        heappush(self._waiting, (rank, id(future), future))
+        heappush(self._waiting, (rank, id(future), future, is_due))
         await future
 
     def _release(self, iterations: int) -> None:
         if not iterations and self._waiting:
-            _rank, _id, future = heappop(self._waiting)
+            _rank, _id, future, is_due = self._waiting[0]
+            if not (future.done() or is_due()):
+                asyncio.get_running_loop().call_later(_POLL_S, self._release, 0)
+                return
+            heappop(self._waiting)
             if not future.done():
                 future.set_result(None)
         if self._waiting:

@@ -6,6 +6,7 @@ objects are fakes. tests/sim and tests/multinode drain whole nodes.
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -50,6 +51,7 @@ class World(dict[bytes, Any]):
         node = Mock(node_id=OWN, loop=self, scheduler=self.scheduler, processes=self.processes)
         node.actor_manager = self.manager
         node.planned_stops = PlannedStops(node)
+        node.revival.claims = None
         node.handovers.kept.count = 0
         cluster = Mock(node=node, members=self, remote_objects=self)
         cluster.journal_copies.other_copies = lambda: self.copies
@@ -62,6 +64,8 @@ class World(dict[bytes, Any]):
 
     def stop(self, reason: str, *, is_requested: bool) -> None:
         self.why_stopped = reason
+
+    spawn = staticmethod(asyncio.run)
 
     def drain_cancelled(self, node: bytes) -> None:
         self.stay.append(node)

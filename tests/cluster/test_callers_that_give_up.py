@@ -103,12 +103,15 @@ def test_an_explicit_end_stops_the_method_and_warns(kind, how, effect, world, ca
 
 
 @pytest.mark.parametrize("kind", ["replay", "async state", "key", "async key"])
-@pytest.mark.parametrize("length", [10, None])
-def test_a_stream_runs_on_unless_it_is_long(kind, length, world, capfd):
+@pytest.mark.parametrize(("length", "crashes"), [(10, False), (10, True), (None, False)])
+def test_a_stream_runs_on_unless_it_is_long(kind, length, crashes, world, capfd):
     def body(self, stock):
         zray.get(stock.add.remote(1))
         world.block("expired")
-        yield from itertools.islice(itertools.count(), length)
+        if crashes:
+            world.crash()
+        for each in itertools.islice(itertools.count(), length):
+            yield zray.get(stock.add.remote(each))
         self.rows.append("end")
 
     actor, stderr = create(kind), Stderr(capfd)

@@ -2,12 +2,14 @@
 
 import asyncio
 import datetime
+import os
 import random
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import httpx
 import numpy as np
 import pytest
 
@@ -139,7 +141,7 @@ def test_a_repeat_with_another_step_is_refused_before_that_runs(kind, how, world
 @PLAIN
 def test_clients_and_the_order_of_steps_may_differ_in_a_repeat(kind, world):
     def body(_self):
-        client, lock = random.Random(), threading.Lock()
+        client, lock = random.Random(), [threading.Lock(), httpx.Client(timeout=os.getpid())]
         zray.step(client.random)
         names = sorted("abc", reverse=world.has("crashed"))
         found = {each: zray.step(lambda name, _: world.ask(name), each, lock) for each in names}
@@ -167,15 +169,25 @@ def test_the_calls_and_steps_inside_a_step_happen_once(kind, world):
 
 @PLAIN
 @pytest.mark.parametrize(
-    "effect", ["changed self.rows", "an argument", "set a timer", "without waiting"]
+    "effect",
+    [
+        "changed self.rows",
+        "self.weights",
+        "self.rng",
+        "an argument",
+        "set a timer",
+        "without waiting",
+    ],
 )
 def test_a_repeat_never_loses_the_side_effect_of_a_step(kind, effect, world):
     def body(self):
         me = zray.get_runtime_context().current_actor
-        local = []
+        local, self.weights, self.rng = [], np.zeros(3), np.random.default_rng()
         effects = {
             "changed self.rows": lambda: self.rows.append(1),
             "an argument": lambda: local.append(1),
+            "self.weights": lambda: self.weights.fill(1),
+            "self.rng": self.rng.random,
             "set a timer": me.read.options(after=600).remote,
             "without waiting": me.read.remote,
         }
@@ -332,3 +344,39 @@ def test_a_repeat_may_read_a_result_that_was_pending_when_it_was_passed(kind, wo
     assert get(create(kind).run.remote(body, create("state"))) == [None, None]
     stderr = Stderr(capfd)
     wait_until(lambda: stderr.count("while it was pending"))
+
+
+@ASYNC
+def test_a_hedged_request_is_hedged_again(kind, world):
+    async def body(_self):
+        first = asyncio.ensure_future(zray.step(world.ask_later, "slow", "hedged"))
+        if not (await asyncio.wait([first], timeout=0.2))[0]:
+            zray.step(world.mark, "hedged")
+        return await first, world.crash()
+
+    assert get(create(kind).run.remote(body)) == (*world.answers, None)
+
+
+@PLAIN
+def test_each_attempt_gets_a_copy_of_an_attribute(kind):
+    assert not get(create(kind).run.remote(lambda self: zray.step(lambda: self.rows) is self.rows))
+
+
+@ASYNC
+def test_the_executor_of_an_async_step_has_its_id(kind, world):
+    async def ask():
+        world.ask("loop")
+        await asyncio.get_running_loop().run_in_executor(None, world.ask, "thread")
+
+    get(create(kind).run.remote(lambda _self: zray.step(ask)))
+    assert world.step_ids[0] == world.step_ids[1]
+
+
+@PLAIN
+def test_a_retry_in_place_may_ask_something_else(kind, world):
+    def body(self):
+        self.rows.append(zray.step(world.ask, len(self.rows)))
+        assert len(self.rows) == 2
+
+    get(create(kind).run.options(max_task_retries=1, retry_exceptions=True).remote(body))
+    assert world.questions == ["0", "1"]

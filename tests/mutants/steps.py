@@ -29,8 +29,8 @@ STEPS = (
     Fault(
         "durable methods: a repeat may take any other step",
         "actors/recovery/step_table.py",
-        "if not outer and (due",
-        "if False and (due",
+        "not outer and (due",
+        "False and (due",
         "tests/cluster/test_steps.py -k refused_before",
     ),
     Fault(

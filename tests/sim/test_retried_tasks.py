@@ -64,3 +64,19 @@ def test_an_actor_forgets_the_tasks_of_a_remote_submitter(cluster, options):
         zray.get([task.remote(ledger) for _ in range(20)])
         cluster.sleep(5)
         cluster.run_until(lambda: not zray.get(ledger.parents.remote()), 10)
+
+
+@scenario
+def test_a_reconstruction_warns_that_it_calls_again(cluster, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("zray.actors.recovery.idempotent_calls.warn_once", warnings.append)
+    home, away = cluster.start(2), cluster.start(2)
+    note("return")
+    with cluster.driver(home):
+        ledger = zray.remote(Ledger).options(recovery="state", **near(home)).remote()
+        large = call.options(**near(away)).remote(lambda: (book(ledger), bytes(8 << 20)))
+        zray.wait([large], fetch_local=False)
+        assert not warnings
+        cluster.kill(away)
+        zray.get(large)
+        assert "because its result was lost" in warnings[0]

@@ -28,7 +28,7 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol import knobs
 
-from .contents import ATOMS, Form, form_of, pickled_content
+from .contents import ATOMS, Form, form_of, is_client, pickled_content
 from .reducers import reducers_of_refs
 
 _GROWTH_MAX = knobs.tunes(32)
@@ -78,7 +78,8 @@ class ContentHasher:
 
     Args:
         of_handle: returns what stands for an ObjectRef, or for the handle or a method of an actor.
-        opaque: the id() of each object that counts only by its class. Atoms always count.
+        opaque: the id() of each object that counts only by its class. Atoms always count. With
+            any, the clients of libraries are opaque too.
         is_strict: the order of dicts and of an array's memory counts, which saves sorting and
             copying. So do by-value code, and the fields that == ignores.
     """
@@ -134,6 +135,8 @@ class ContentHasher:
     def _form_of(self, kind: type) -> Form:
         if kind in _SETS:
             return self._of_set
+        if self.opaque and is_client(kind):
+            return lambda _value: None
         return self._of_handle if kind in reducers_of_refs else form_of(kind, self.is_strict)
 
     def content(self, value: Any) -> Any:

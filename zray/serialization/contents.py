@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable
 from enum import Enum
 from functools import cached_property, lru_cache, partial
-from io import TextIOWrapper
+from io import IOBase, TextIOWrapper
 from operator import attrgetter, methodcaller
 from struct import calcsize
 from types import CellType, CodeType, FunctionType, ModuleType
@@ -81,6 +81,14 @@ def _form_of_instance(kind: Any, is_strict: bool, custom: Form | None) -> Form:
         if issubclass(kind, tuple) and hasattr(kind, "_fields") and not kind.__dictoffset__:
             return tuple
     return partial(_of_reduction, reduce or _reduce, ignored)
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def is_client(kind: Any) -> bool:
+    """Return whether a library's class is a context manager without ==, such as an HTTP session."""
+    is_resource = hasattr(kind, "__exit__") or hasattr(kind, "__aexit__")
+    has_content = kind.__eq__ is not object.__eq__ or issubclass(kind, IOBase)
+    return is_resource and not (has_content or is_users_class(kind))
 
 
 def _class(module: str, name: str) -> Any:
