@@ -153,6 +153,8 @@ class GeneratorRunner:
             if is_implicit and unread <= GENERATOR_BACKLOG_MAX:
                 return True
             assert call.execution is not None
+            if _is_orphan(call):  # A reader whose timer is late must not see a normal end.
+                call.execution.cancel(call.number)
             warn_once(
                 f"{call.execution.name} has stopped at a yield, because its reader has gone, but"
                 " its calls to journaled actors and its steps stand. Finish or undo them in a"

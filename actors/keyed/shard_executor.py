@@ -426,10 +426,11 @@ class ShardExecutor:
             self.parts.replies.on_new_call(call)
 
     def _on_duplicate(self, call: ActorCall) -> None:
-        """Answer a resent call, unless its turn will. A running stream may have lost items."""
+        """Answer a resent call, unless its turn will. A link may have lost items of a stream."""
         identity, unfinished = (call.client, call.number), self.open_calls.unfinished
+        is_remote = call.client in self.context.outbound.reply_cache.running
         if identity not in unfinished or (
-            call.returns == STREAMING and self.queue.turn_of(identity)
+            call.returns == STREAMING and is_remote and self.queue.turn_of(identity)
         ):
             self.run_unkeyed(Skip(call, Reason.DUPLICATE))
 

@@ -31,6 +31,8 @@ class InterruptedCall(NamedTuple):
 
     call: ActorCall
     attempt: journal_reader.JournaledCall
+    handles: object = None
+    """Keeps the actors in its arguments alive, because its caller may have given up."""
 
 
 class CallLog:

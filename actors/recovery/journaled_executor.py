@@ -136,7 +136,7 @@ class JournaledExecutor(PlainExecutor):
 
     def _rerun(self, span: CoalescedSpan | None) -> None:
         log = self._log
-        call, attempt = log.interrupted.popleft()
+        call, attempt, _handles = log.interrupted.popleft()
         log.is_rerun = True
         self._recorder.load(attempt)
         try:

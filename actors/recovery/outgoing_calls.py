@@ -13,6 +13,7 @@ from zray.session.routes import ActorRoute, retries_of
 
 from ..execution_context import CallForm, ExecutionContext
 from .attempt_log import AttemptLog
+from .attempts import HANDLES
 from .call_log import CallLog
 from .deduplication import Deduplicator
 from .output_commit import OutputCommit
@@ -78,6 +79,8 @@ class OutgoingCalls:
         is_first = self._last_sender != self._log.commits.running
         self._last_sender = self._log.commits.running
         if is_first:
+            if self._log.pins.created and (handles := self._log.pins.received_handles()):
+                self.attempts.running.read(HANDLES, lambda: handles)
             self._log.mark_sending()
         return is_first
 

@@ -216,6 +216,12 @@ class ReferencePins:
             return outcome.stored_location(result)[1]
         return _REMOTE_BYTES if result[0] == outcome.REMOTE else len(result)
 
+    def received_handles(self) -> list[ObjectId]:
+        """Return the actors that only their handles in the running call may keep alive."""
+        routes = self._runtime.session.actors.routes
+        refs = (ref for each in self.created if (ref := each()) is not None)
+        return [ref.id for ref in refs if ref.id in routes]
+
     def retain_created(self) -> None:
         """Retain the new references that the actor still has. This precedes the call's commit."""
         refs = [ref for each in self.created if (ref := each()) is not None]

@@ -30,6 +30,7 @@ from zray.protocol.ids import number_of, owner_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import REPLAY
+from zray.refs import restore
 from zray.serialization import earlier_run, sources, stored_code
 from zray.serialization.exception_fields import one_line
 from zray.serialization.module_sources import imported
@@ -41,6 +42,7 @@ from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
 from ..telemetry import log_prefix
 from . import rng_state
+from .attempts import HANDLES, call_id_of
 from .call_log import InterruptedCall
 from .checkpointer import REPLAY_S_MAX
 from .checksums import ChecksummedValues
@@ -375,7 +377,11 @@ class Restorer:
             call = call_of(attempt, instance)
             call.must_finish = attempt.has_sent
             if instance.mailbox.is_new(members_of(call)[0]):
-                log.interrupted.append(InterruptedCall(call, attempt))
+                earlier = self._parts.attempts.earlier.get(call_id_of(call))
+                ids = (
+                    earlier.first_of(HANDLES) if earlier and not self._selection.is_resumed else ()
+                )
+                log.interrupted.append(InterruptedCall(call, attempt, [*map(restore, ids or ())]))
                 self._parts.recorder.pin_earlier(attempt)
         if self._migrator is not None:
             self._migrator.convert_interrupted()

@@ -380,3 +380,16 @@ def test_a_retry_in_place_may_ask_something_else(kind, world):
 
     get(create(kind).run.options(max_task_retries=1, retry_exceptions=True).remote(body))
     assert world.questions == ["0", "1"]
+
+
+@pytest.mark.parametrize("kind", ["key", "async key"])
+def test_a_crash_does_not_shorten_the_streams_of_a_live_reader(kind, world):
+    def body(_self):
+        for each in range(100):
+            yield zray.step(lambda value: zray.get(task.remote(int, value)), each)
+            if each == 2:
+                world.crash()
+
+    actor = create(kind, interleave=True)
+    streams = [actor.stream.remote(body) for _ in range(2)]
+    assert [get([*each]) for each in streams] == [[*range(100)]] * 2

@@ -75,4 +75,11 @@ STEPS = (
         "if True:",
         "tests/sim/test_steps.py -k share",
     ),
+    Fault(
+        "durable methods: a resent call ends its own stream",
+        "actors/keyed/shard_executor.py",
+        " and is_remote and",
+        " and",
+        "tests/cluster/test_steps.py -k live_reader",
+    ),
 )
