@@ -22,8 +22,8 @@ RETRIED_CALLS = (
     Fault(
         "retry: the values of references do not count",
         "actors/recovery/deduplication.py",
-        "of((fingerprint, *parts))",
-        "of((fingerprint,))",
+        "of((*parts,))",
+        "of(())",
         "tests/cluster/test_retried_calls.py -k replay-result",
     ),
     Fault(

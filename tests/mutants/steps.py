@@ -29,8 +29,8 @@ STEPS = (
     Fault(
         "durable methods: a repeat may take any other step",
         "actors/recovery/step_table.py",
-        "not outer and (due",
-        "False and (due",
+        "and not outer\n",
+        "and False\n",
         "tests/cluster/test_steps.py -k refused_before",
     ),
     Fault(

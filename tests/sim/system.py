@@ -60,6 +60,7 @@ from zray.net.direct_transport import DirectTransport
 from zray.net.rpc_stream import RpcStream
 from zray.net.tcp_probe import Prober
 from zray.net.wakeup_fd import WakeupFd
+from zray.protocol import version
 from zray.serialization import bindings, class_cache, closures, module_sources, sources, stored_code
 from zray.serialization import sys_path as recorded_path
 from zray.store.available_memory import AvailableMemory
@@ -365,6 +366,7 @@ _PROCESS_VARIABLES: dict[ModuleType, dict[str, Callable[[], Any]]] = {
     thread_futures: {"_thread": thread_futures._FuturesThread},
     placement_groups: {"_bundle_cache": dict},
     durable_directory: {"_held": dict},
+    version: {"_cluster_version": int},
     bindings: {"active": _nothing},
     class_cache: dict.fromkeys(("_sent", "_sent_by_digest", "_loaded", "_last_installed"), dict),
     closures: {"_sent": dict, "_templates": dict},

@@ -36,6 +36,8 @@ class Message(Struct, array_like=True, tag_field="_kind"):
     """A description of the frames after the header, which only the final receiver decodes."""
     since: ClassVar[int] = 0
     """The protocol version that has added the message, or 0 if all versions in use have it."""
+    is_answer: ClassVar[bool] = False
+    """Whether it answers a message of that version, whose sender may have seen the raise first."""
 
 
 M_co = TypeVar("M_co", bound=Message, covariant=True)
@@ -91,7 +93,8 @@ def encode(message: Message, cluster_version: int = 0) -> bytes:
             version. The receiver would close the connection.
         OptionError: a string has surrogates.
     """
-    if (since := getattr(message, "since", 0)) and since > in_use(cluster_version):
+    since = getattr(message, "since", 0)
+    if since and since > in_use(cluster_version) and not getattr(message, "is_answer", False):
         raise LocalProtocolError(too_new_text(type(message), in_use(cluster_version)))
     try:
         header = encode_unbounded(message)

@@ -245,6 +245,7 @@ class Receipt(ToWorker, tag=199):
 
     sender = "client"
     since = 6
+    is_answer = True
     tasks: list[CallingTask]
 
 
@@ -865,6 +866,7 @@ class QuiesceReply(Rpc, tag=217):
 
     sender = "worker"
     since = 6
+    is_answer = True
     round: bytes
     is_idle: bool
     has_ahead: bool = False

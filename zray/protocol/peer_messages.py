@@ -802,6 +802,7 @@ class JournalCompared(Reply, tag=205, kw_only=True):
     """
 
     since = 6
+    is_answer = True
     calls: Count
     is_ahead: bool
 
