@@ -488,6 +488,7 @@ class ShardExecutor:
             if not each.is_answered:
                 each.is_cancelled = each.is_answered = True
                 self.dispatcher.calls.reply_all(each, self.runner.death_of(key.packed, reason))
+        self.context.runtime.sender.flush()  # No checkpoint has these replies.
         if (turn := key.turn) is not None and turn.end is None:
             turn.is_killed, turn.end = True, (KILLED, reason)
             turn.running.request_exit(ActorExit(reason))

@@ -41,7 +41,9 @@ class JournalCollector:
         loop = self._node.loop
         while True:
             await loop.sleep(ROUND_S)
-            for count, actor in enumerate(self._cluster.journals.stored(), 1):
+            # A deletion of its state may have removed the journal of an actor that was moving.
+            actors = {*self._cluster.journals.stored(), *self._node.restart_pins.awaited_actors()}
+            for count, actor in enumerate(sorted(actors), 1):
                 loop.spawn(self._collect(actor))
                 if count % _BATCH == 0:
                     knobs.reached("_BATCH")

@@ -87,6 +87,10 @@ class RestartPins:
             if has_waited:
                 objects._drop_if_unreferenced(object_id, entry)
 
+    def awaited_actors(self) -> list[ActorId]:
+        """Return the actors for which a dead worker's references are kept."""
+        return [*self._dead_workers]
+
     def pin_journal_objects(self, actor: ActorId, objects: list[ObjectId]) -> None:
         """Reference the objects in the journal of an actor whose executing node was lost."""
         self._journal_objects.setdefault(actor, []).extend(objects)

@@ -393,3 +393,17 @@ def test_a_crash_does_not_shorten_the_streams_of_a_live_reader(kind, world):
     actor = create(kind, interleave=True)
     streams = [actor.stream.remote(body) for _ in range(2)]
     assert [get([*each]) for each in streams] == [[*range(100)]] * 2
+
+
+@ASYNC
+def test_a_race_has_the_same_winner_in_a_repeat(kind, world):
+    async def body(_self):
+        slow = asyncio.ensure_future(zray.step(world.reach, "decided"))
+        quick = asyncio.ensure_future(zray.step(asyncio.sleep, 0))
+        done, _pending = await asyncio.wait([slow, quick], return_when=asyncio.FIRST_COMPLETED)
+        world.mark("decided")
+        await slow
+        world.crash()
+        return done == {quick}
+
+    assert get(create(kind).run.remote(body))

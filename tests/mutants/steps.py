@@ -45,7 +45,7 @@ STEPS = (
         "actors/recovery/steps.py",
         "table.rank(start.position)",
         "start.position",
-        "tests/cluster/test_steps.py -k concurrent",
+        "tests/cluster/test_steps.py -k a_race",
     ),
     Fault(
         "durable methods: the calls of a step use the lanes of its method",

@@ -36,7 +36,11 @@ class Saga:
 
 class AsyncSaga(Saga):
     async def fan_out(self, count):
-        await asyncio.gather(*(zray.step(asyncio.sleep, 0) for _ in range(count)))
+        async def branch():
+            for _ in range(2):
+                await zray.step(asyncio.sleep, 0)
+
+        await asyncio.gather(*(branch() for _ in range(count)))
 
 
 def create(kind, **options):

@@ -294,7 +294,8 @@ class _Walk:
         distinct, opaque = {*map(type, column)}, self._hasher.opaque
         if distinct <= ATOMS:
             is_text = distinct in (_STR, {bytes})
-            if is_text and len(column[0]) > _LONG_TEXT:  # Marshal would copy each repetition.
+            # Marshal would copy each repetition of a long text.
+            if is_text and sum(map(len, column)) > _LONG_TEXT * len(column):
                 column = [*map({x: (hash_of_atoms(x),) for x in {*column}}.__getitem__, column)]
             self._add(column)
             return
@@ -388,9 +389,9 @@ class _GraphWalk(_Walk):
 
 
 class _CycleSearch(_GraphWalk):
-    """Raises _UnfoldsError if a value contains itself."""
+    """Raises _UnfoldsError if a value contains itself, or is too deep for a tree."""
 
     def _enter(self, kind: type, group: list[Any]) -> list[Any]:
-        if 0 in map(self._first_uses.get, map(id, group)):
+        if self._depth > _DEPTH_MAX or 0 in map(self._first_uses.get, map(id, group)):
             raise _UnfoldsError
         return super()._enter(kind, group)

@@ -55,3 +55,10 @@ def test_a_transfer_message_with_too_many_chunks_is_rejected():
 @pytest.mark.reaches("protocol.transfer_messages._REASON_CHARACTERS_MAX", 5)
 def test_a_long_reason_shows_that_it_is_cut():
     assert transfer_messages.decode(packb([4, 0, "no such object"])).reason == "no s…"
+
+
+def test_only_an_answer_may_be_newer_than_the_known_cluster_version(monkeypatch):
+    monkeypatch.setattr("zray.protocol.version._cluster_version", 5)
+    assert encode(messages.Receipt([]))
+    with pytest.raises(LocalProtocolError, match="cluster version 6"):
+        encode(messages.AskReceipt([]))
