@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import pickle
 import sys
+from collections import OrderedDict
 from collections.abc import Callable
 from enum import Enum
 from functools import cached_property, lru_cache, partial
@@ -120,7 +121,8 @@ def _of_reduction(reduce: Form, ignored: set[str], value: Any) -> Any:
     if ignored and type(state) is dict:
         state = _without(ignored, state)
     if pairs is not None:
-        pairs = dict(pairs) if isinstance(value, dict) else [*pairs]
+        is_unordered = isinstance(value, dict) and not isinstance(value, OrderedDict)
+        pairs = dict(pairs) if is_unordered else [*pairs]
     return None if make is type(value) else make, state, [*(items or ())] or None, pairs, *arguments
 
 
