@@ -80,6 +80,8 @@ class OpenCalls:
         self.on_finished: Callable[[CallId], None] = lambda _identity: None
         """Called for a call that a checkpoint has listed."""
         self._unrecorded: set[CallId] = set()
+        self.unclaimed: set[CallId] = set()
+        """The interrupted calls that their callers have not sent again yet."""
         self.expected: set[CallId] = set()
         """The holes of earlier incarnations whose calls have not arrived again."""
         for row, actor in [*store.scan(HOLE)]:
@@ -108,6 +110,7 @@ class OpenCalls:
             self._unrecorded.remove(identity)
         else:
             self._store.put(_hole_row(client, number), None)
+            self.unclaimed.discard(identity)
             self.on_finished(identity)
 
     def forget(self, gone: Set[bytes]) -> None:
@@ -163,6 +166,7 @@ class OpenCalls:
             has_caller = row.actor == instance.actor
             for each in members_of(call) if has_caller else ():
                 self.admit(each, None)
+                self.unclaimed.add((each.client, each.number))
             yield LocalCall(
                 call, has_caller, is_open=True, call_form=old_form if row.migrated_order else None
             )

@@ -428,9 +428,10 @@ class ShardExecutor:
     def _on_duplicate(self, call: ActorCall) -> None:
         """Answer a resent call, unless its turn will. A link may have lost items of a stream."""
         identity, unfinished = (call.client, call.number), self.open_calls.unfinished
-        is_remote = call.client in self.context.outbound.reply_cache.running
+        is_new_link = identity not in self.open_calls.unclaimed
+        self.open_calls.unclaimed.discard(identity)
         if identity not in unfinished or (
-            call.returns == STREAMING and is_remote and self.queue.turn_of(identity)
+            call.returns == STREAMING and is_new_link and self.queue.turn_of(identity)
         ):
             self.run_unkeyed(Skip(call, Reason.DUPLICATE))
 

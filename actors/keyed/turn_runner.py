@@ -387,6 +387,8 @@ class TurnRunner:
         self._blame.in_thread.pop(turn, None)
         if turn.is_open or turn.record_count:
             self._open_calls.close(turn)
+        if turn.attempts is not None:
+            turn.attempts.end()
         if turn.local is None or turn.local.has_caller:
             for each in turn.members:
                 self._open_calls.finish(each.client, each.number)

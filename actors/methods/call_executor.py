@@ -155,6 +155,7 @@ class CallExecutor:
                 self.record_event(CALL, label, client, number, running.started_at, _now())
         running.deadline = None
         if call.outlives_caller:
+            call.before_retry = None
             self.context.started_calls.mark_open(call, is_open=False)
 
     @calls_user_code

@@ -83,7 +83,7 @@ class AttemptLog:
         if self.current is not None:
             if self._log.commits.is_dirty:
                 self._uncommitted.append(self.current)
-            self.current, self.is_repeat, self.run_step = None, False, None
+            self.end()
         if not self.earlier or (attempts := self.earlier.get(call_id_of(call))) is None:
             return None
         self.earlier.is_changed = True
@@ -103,9 +103,17 @@ class AttemptLog:
         attempts.begin_repeat()
         return None
 
+    def end(self) -> None:
+        """Forget the last call. Reference cycles would keep its arguments and outcomes alive."""
+        if self.current is not None:
+            self.current.rewind_steps()
+            self.current.outputs = None
+        self.current, self.is_repeat, self.run_step = None, False, None
+
     def begin_replay(self, call: ActorCall) -> None:
         """Give a finished call, or __init__, the outcomes of its steps."""
-        self.call, self.run_step = call, None
+        self.end()
+        self.call = call
         self.current = self.earlier.take_finished(call_id_of(call))
 
     def separate_from_logged(self) -> None:
@@ -317,7 +325,7 @@ class AttemptLog:
     def checkpoint(self, *, always: bool) -> list[AttemptRecord] | None:
         """Forget the finished calls. Return the records of the others, if those have changed."""
         self._uncommitted.clear()
-        self.current, self.is_repeat, self.run_step = None, False, None
+        self.end()
         if always:
             self.earlier.expire_counts(time.time())
         return self.earlier.snapshot() if always or self.earlier.is_changed else None

@@ -74,7 +74,6 @@ class Steps(ABC):
         self._order = _CompletionOrder()
         self._failed: tuple[int, int] | None = None
         """The position of the latest step and the id() of its exception, if it has raised."""
-        self._call.before_retry = self.before_retry
 
     @abstractmethod
     def _state(self) -> State: ...
@@ -176,7 +175,7 @@ class Steps(ABC):
         )
         if isinstance(start, str):
             self._refuse(start)
-        self._failed = None
+        self._failed, self._call.before_retry = None, self.before_retry
         self._log.outlive_caller(self._call)
         return start
 

@@ -38,6 +38,7 @@ def expire(actor, world, body, *args):
 
 @ASYNC
 @pytest.mark.parametrize("effect", ["call", "one-way call", "step"])
+@pytest.mark.any_driver
 def test_an_async_method_and_its_work_outlast_the_deadline(kind, effect, world):
     async def body(_self, stock):
         before = [gated.remote(world), *gated.map([world])]

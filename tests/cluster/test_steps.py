@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime
+import gc
 import os
 import random
 import sys
@@ -43,6 +44,7 @@ def test_without_a_journal_a_step_is_a_call_with_an_id_of_its_own(world):
 
 
 @PLAIN
+@pytest.mark.any_driver
 def test_only_the_interrupted_step_runs_again_and_it_keeps_its_id(kind, world):
     def interrupted():
         return world.ask("b"), world.crash()
@@ -383,6 +385,7 @@ def test_a_retry_in_place_may_ask_something_else(kind, world):
 
 
 @pytest.mark.parametrize("kind", ["key", "async key"])
+@pytest.mark.any_driver
 def test_a_crash_does_not_shorten_the_streams_of_a_live_reader(kind, world):
     def body(_self):
         for each in range(100):
@@ -407,3 +410,14 @@ def test_a_race_has_the_same_winner_in_a_repeat(kind, world):
         return done == {quick}
 
     assert get(create(kind).run.remote(body))
+
+
+@pytest.mark.parametrize("kind", ["state", "key", "async key"])
+def test_a_finished_call_frees_its_outcomes_without_the_garbage_collector(kind):
+    def body(_self):
+        gc.disable()
+        zray.step(bytes, 1 << 20)
+        return sum(type(each).__name__ == "StepTable" for each in gc.get_objects())
+
+    actor = create(kind)
+    assert [get(actor.run.remote(body)) for _ in range(5)][-1] <= 2

@@ -78,7 +78,7 @@ STEPS = (
     Fault(
         "durable methods: a resent call ends its own stream",
         "actors/keyed/shard_executor.py",
-        " and is_remote and",
+        " and is_new_link and",
         " and",
         "tests/cluster/test_steps.py -k live_reader",
     ),

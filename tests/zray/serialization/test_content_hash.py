@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 import uuid
+from collections import OrderedDict
 
 import numpy as np
 import pytest
@@ -267,3 +268,7 @@ def test_a_later_run_of_an_edited_script_has_the_stored_hashes(run):
     command = [sys.executable, "-c", SCRIPT.replace("EDIT", run)]
     output = subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": run}, text=True)
     assert output.strip() == STORED
+
+
+def test_the_order_of_an_ordered_dict_counts():
+    assert lenient(OrderedDict(a=1, b=2)) != lenient(OrderedDict(b=2, a=1))
