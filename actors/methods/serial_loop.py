@@ -59,7 +59,9 @@ class _Selector(selectors.DefaultSelector):  # gevent removes EpollSelector.
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]
+    def run_in_executor(  # type: ignore[override]
+        self, executor: Any, func: Any, *args: Any
+    ) -> Any:
         """Let the thread of a step see its id."""
         if current_task.step() and (executor is None or isinstance(executor, ThreadPoolExecutor)):
             return super().run_in_executor(executor, contextvars.copy_context().run, func, *args)

@@ -234,7 +234,7 @@ class SimWorker(SimRuntime):
             self.call(messages.StealReply(self.queue.steal(message.count)))
         elif isinstance(message, messages.Interrupt):
             self.read_all()
-            client, first, item, _recursive = astuple(message)
+            client, first, item, *_options = astuple(message)
             if self.current == (client, first + item):
                 self.interrupt("TaskCancelledError")
             else:
