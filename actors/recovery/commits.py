@@ -327,6 +327,10 @@ class Commits:
         cells[RUNNING] = cells[FATAL_COUNT] = 0
         self.unconfirmed += unconfirmed
 
+    def keep_skipped(self) -> None:
+        """Count the unlogged calls that did not run, because a watermark may include them."""
+        self.completed = max(self.completed, self.committed)
+
     def on_started(self) -> None:
         """Give up any calls of earlier incarnations that this one has not recovered."""
         self._journal.cells[DONE] = self.completed

@@ -317,6 +317,8 @@ class Restorer:
             self._replayer.run(self._context, instance, checksums)
             replies = [] if is_resumed else self._replayer.replies
             self._commits.on_replayed(replies)
+        if not log.is_replayed:
+            self._commits.keep_skipped()
         parts.replies.restore(replies)
 
     @contextmanager

@@ -340,6 +340,8 @@ def _io_of_zray(world: World) -> list[tuple[Any, Any]]:
         (OwnedRLock, owned_lock),
         (RepairingLock, _on_simulated_lock(RepairingLock, owned_lock)),
         (stdlib_patches.patch, _patch),
+        # All nodes share one variable, which a starting process would set back for the others.
+        (version.in_use, lambda _cluster_version=0: version.own_release().newest),
         (log_prefix, _changed(log_prefix, install=_nothing)),
         (AvailableMemory, SimAvailableMemory),
         (malloc_tuning.retain_freed_memory, _nothing),
@@ -366,7 +368,6 @@ _PROCESS_VARIABLES: dict[ModuleType, dict[str, Callable[[], Any]]] = {
     thread_futures: {"_thread": thread_futures._FuturesThread},
     placement_groups: {"_bundle_cache": dict},
     durable_directory: {"_held": dict},
-    version: {"_cluster_version": int},
     bindings: {"active": _nothing},
     class_cache: dict.fromkeys(("_sent", "_sent_by_digest", "_loaded", "_last_installed"), dict),
     closures: {"_sent": dict, "_templates": dict},

@@ -3,7 +3,7 @@
 import pytest
 
 import zray
-from tests.sim.programs import await_note, call, is_noted, near, note, note_once
+from tests.sim.programs import await_note, call, getpid, is_noted, near, note, note_once
 from tests.sim.scenario import scenario
 from zray.client import global_state
 
@@ -80,3 +80,22 @@ def test_a_reconstruction_warns_that_it_calls_again(cluster, monkeypatch):
         cluster.kill(away)
         zray.get(large)
         assert "because its result was lost" in warnings[0]
+
+
+@pytest.mark.parametrize("recovery", ["state", "replay"])
+@scenario
+def test_a_restart_after_skipped_calls_does_not_look_like_an_old_disk(cluster, recovery):
+    head = cluster.start(2)
+    options = {"name": "ledger", "recovery": recovery, "durable": True, "lifetime": "detached"}
+    note("return")
+    with cluster.driver(head):
+        ledger = zray.remote(Ledger).options(**options).remote()
+        pid = zray.get(ledger.__ray_call__.remote(lambda _self: getpid()))
+        zray.get(call.remote(book, ledger))
+        cluster.sleep(5)  # The report of the task's end is a call that does not run.
+        cluster.kill(cluster.worker(pid))
+        cluster.sleep(5)
+        cluster.kill(head)
+    with cluster.driver(cluster.restart(head)):
+        ledger = zray.remote(Ledger).options(**options, get_if_exists=True).remote()
+        assert zray.get(ledger.book.remote("b")) == ["a", "b"]

@@ -79,7 +79,7 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.RevokeWorker: [_process(THEIRS), True],
     peer_messages.ToWorker: [_process(OURS)],
     peer_messages.ControlWorker: [_process(OURS), b"packed"],
-    peer_messages.CancelAtWorker: [_process(OURS), _process(THEIRS), 1, 0, True],
+    peer_messages.CancelAtWorker: [_process(OURS), _process(THEIRS), 1, 0, True, False],
     peer_messages.Stopping: [],
     peer_messages.KillWorker: [_process(OURS)],
     peer_messages.FromWorker: [_process(THEIRS), b"packed"],
