@@ -813,6 +813,8 @@ class ActorSubmitter:
     def _resend(route: ActorRoute, calls: list[ActorCall]) -> None:
         """Resend calls ahead of all others. The worker drops duplicates by their numbers."""
         rows = [row_of(route, call) for call in calls]
+        if route.is_journaled:  # They look unsent now, but only this id would recognize them.
+            route.last_interrupted = max([route.last_interrupted, *(row.number for row in rows)])
         route.outgoing = rows + route.outgoing
         route.resent = route.resent or bool(rows)
 
