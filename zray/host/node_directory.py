@@ -235,8 +235,15 @@ def stale_files(directory: str) -> list[str]:
         or entry.name.endswith((".journal.new", ".journal.copy", ".journal.failed", ".keys.new"))
         or entry.name.endswith((".journal.mark", ".journal.mark.keys", "backup.hold"))
         or _is_unretained(entry.path)
-        or stat.S_ISSOCK(entry.stat(follow_symlinks=False).st_mode)
+        or _is_socket(entry.path)
     ]
+
+
+def _is_socket(path: str) -> bool:
+    try:
+        return stat.S_ISSOCK(os.lstat(path).st_mode)
+    except FileNotFoundError:  # A driver of the dead node has removed its own socket meanwhile.
+        return False
 
 
 def _is_unretained(path: str) -> bool:

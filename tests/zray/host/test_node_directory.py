@@ -108,3 +108,12 @@ def test_a_joining_node_does_not_take_the_directory_of_its_dead_join_target(
     assert free_directory(str(wanted), ["tcp://10.0.0.7:6380"]) == str(wanted), (
         "the directory belongs to another machine"
     )
+
+
+def test_a_socket_may_vanish_while_a_new_node_looks_for_leftovers(tmp_path, monkeypatch):
+    (path := tmp_path / "driver.e").touch()
+    entries = [*os.scandir(tmp_path)]
+    path.unlink()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", lambda _directory: entries)
+        assert node_directory.stale_files(str(tmp_path)) == []
