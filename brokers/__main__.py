@@ -9,6 +9,7 @@ zray starts these itself; users run zray-node.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import faulthandler
 import gc
 import json
@@ -133,7 +134,8 @@ def _remove_stale_files(directory: str) -> None:
         node_directory.lock(state)
     for each in {directory, state}:
         for path in node_directory.stale_files(each):
-            os.unlink(path)
+            with contextlib.suppress(FileNotFoundError):  # A driver may remove its own socket.
+                os.unlink(path)
 
 
 def _lock_directory(directory: str, lock: int | None) -> int:
