@@ -31,7 +31,7 @@ from . import current_task
 from .origins import Origin, Origins, running_origins
 
 Mark = int | bytes | None
-"""What stands for a reference in a journal: the checksum of its origin, or else its id if that has
+"""A reference's identity in a journal: the checksum of its origin, or else its id if that has
 a fixed position in the value."""
 _UNREADABLE = 1
 

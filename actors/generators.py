@@ -114,17 +114,15 @@ class GeneratorRunner:
         outbound, receiver = self.outbound, self.outbound.runtime.receiver
         iterator, items = iterator_of(generator), ItemSender(self, client, number, call, method)
         outbound.begin_stream(client, number)
-        index, read_at = 0, 0.0
-        unread = 0
+        unread, read_at = 0, 0.0
         try:
             while (value := advance(iterator)) is not END:
                 items.send(value)
-                index += 1
                 if (now := time.monotonic()) >= read_at:
                     read_at = now + _READ_INTERVAL_S
                     receiver.read_in_background()
-                if not outbound.has_credit(client, number, index, backlog):
-                    has_credit = partial(outbound.has_credit, client, number, index, backlog)
+                if not outbound.has_credit(client, number, items.count, backlog):
+                    has_credit = partial(outbound.has_credit, client, number, items.count, backlog)
                     (wait or receiver.wait_until)(has_credit)
                 is_orphan = call is not None and _is_orphan(call)
                 if (
@@ -142,7 +140,7 @@ class GeneratorRunner:
             close = getattr(iterator, "close", None)
             if close is not None:
                 close()
-        return index
+        return items.count
 
     def _runs_on(self, call: ActorCall, backlog: int, unread: int) -> bool:
         """Return whether a generator without a consumer goes on. It may be endless."""
@@ -184,13 +182,12 @@ class GeneratorRunner:
         """Send the items of a sync or async iterable without blocking the event loop."""
         outbound, client, number, backlog = self.outbound, call.client, call.number, method.backlog
         outbound.begin_stream(client, number)
-        index, items = 0, ItemSender(self, client, number, call, method)
+        items = ItemSender(self, client, number, call, method)
         try:
             async for value in iterate_async(generator):
                 items.send(value)
-                index += 1
-                if not outbound.has_credit(client, number, index, backlog):
-                    await self._wait_for_credit(call, method, index)
+                if not outbound.has_credit(client, number, items.count, backlog):
+                    await self._wait_for_credit(call, method, items.count)
                 if outbound.is_abandoned(client, number):
                     break
             else:
@@ -201,7 +198,7 @@ class GeneratorRunner:
                 await generator.aclose()
             elif hasattr(generator, "close"):
                 generator.close()
-        return index
+        return items.count
 
     async def _wait_for_credit(self, call: ActorCall, method: Method, index: int) -> None:
         outbound, loop = self.outbound, asyncio.get_running_loop()

@@ -56,7 +56,7 @@ class Claim(NamedTuple):
 
 
 class Verdict(Enum):
-    """What the actor does with a call."""
+    """The action that the actor takes for a matched call."""
 
     RUN = auto()
     REPEAT = auto()
