@@ -19,9 +19,10 @@ from zray import errors
 from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.code_ids import ids_in_pickle, ids_in_text
 from zray.protocol.ids import NodeId, node_of
+from zray.protocol.journal_records import JournalRecord
 from zray.protocol.messages import CodeSearch
 from zray.protocol.rows import FunctionUse
-from zray.protocol.specs import TaskSpec
+from zray.protocol.specs import TaskSpec, code_of_actor
 
 from ..processes.futures import gather
 from ..processes.jobs import job_of
@@ -217,14 +218,14 @@ class CodeHolders:
         records = [*node.revival.catalog.records.values()]
         if node.revival.store is not None:
             records += [each.record for each in node.revival.store.manifests.values()]
-        actors = [(each.class_id, each.spec) for each in self._actors()]
-        actors += [(each.class_id, each.spec) for each in records]
+        actors: list[Actor | JournalRecord] = [*self._actors(), *records]
 
         texts = {text for spec in tasks for text in spec.env_vars.values()}
-        texts.update(text for _class_id, spec in actors for text in spec.env_vars.values())
         texts.update(text for worker in scheduler.workers.values() for _name, text in worker.env)
         texts.update(map(repr, [*node.processes.jobs.values(), *(each.job for each in records)]))
-        named = {spec.function_id for spec in tasks} | {class_id for class_id, _spec in actors}
+        named = {spec.function_id for spec in tasks}
+        for each in actors:
+            named |= code_of_actor(each.class_id, each.spec, each.lifecycle)
         return named.union(*map(ids_in_text, texts))
 
 

@@ -24,10 +24,10 @@ from zray.journal.durable_directory import salvage_advice
 from zray.journal.journal import DamagedFileError
 from zray.journal.journal_store import JournalStore
 from zray.protocol import peer_messages
-from zray.protocol.code_ids import ids_in_text, with_dependencies
+from zray.protocol.code_ids import with_dependencies
 from zray.protocol.ids import ActorId, NodeId
 from zray.protocol.journal_records import Holder, JournalRecord, Manifest
-from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE
+from zray.protocol.specs import code_of_actor
 
 from .disk_jobs import DiskJobs
 from .journal_catalog import Snapshot
@@ -181,7 +181,7 @@ class JournalClaims:
         """Store a durable actor's code where no GCS does. Return the error's text, or ""."""
         if self._node.cluster is not None or not record.is_durable:
             return ""
-        roots = [record.class_id, *ids_in_text(record.spec.env_vars.get(ENVIRONMENT_VARIABLE, ""))]
+        roots = sorted(code_of_actor(record.class_id, record.spec, record.lifecycle))
         try:
             code = self._store.read_code(record.actor)
             code |= with_dependencies(roots, self._node.local_tables.code_of)

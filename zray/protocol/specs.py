@@ -18,6 +18,7 @@ from zray.errors import OptionError
 
 from . import knobs
 from .addresses import DURABLE, HOLDER, Address
+from .code_ids import ids_in_text
 from .codec import Row, convert
 from .fields import Amounts, Count, GroupId, Integer, ObjectId, Seconds
 from .ids import PROCESS_ID_BYTES
@@ -317,6 +318,16 @@ class Lifecycle(Struct, frozen=True, omit_defaults=True):
     is_revived: bool = False  # The node has created it again, from its journal.
     generation: Count = 0  # Positive if the actor is in the journal catalog.
     has_journal: bool = False  # Replies may depend on the journal, so a restart needs it.
+
+
+def code_of_actor(class_id: bytes, spec: ActorSpec, lifecycle: Lifecycle) -> set[bytes]:
+    """Return the entries of the function table that an actor's next incarnation may load."""
+    named, snapshots = {class_id}, [spec.script_modules]
+    if (change := lifecycle.code_change) and change.upgrade and not change.failure:
+        named.add(change.upgrade.class_id)
+        snapshots.append(change.upgrade.script_modules)
+    named.update(each.code_id for each in snapshots if each and each.digest)
+    return named.union(*map(ids_in_text, spec.env_vars.values()))
 
 
 # -- the stored form, and what a node requires of a spec -------------------------------------------

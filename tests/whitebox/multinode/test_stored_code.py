@@ -204,6 +204,40 @@ def test_an_actor_keeps_its_class_and_files_and_they_go_with_it(directories, tmp
     wait_until(lambda: not is_stored(class_id), 60)
 
 
+UPGRADE = """
+import sys, zray
+
+class Service:
+    def read(self):
+        import tariff
+        return tariff.FEE
+
+zray.init(address=sys.argv[1], namespace="shared")
+if sys.argv[2] == "create":
+    options = {"recovery": "state", "survives": "node", "max_restarts": -1}
+    cls = zray.remote(name="service", lifetime="detached", resources={"a": 1}, **options)(Service)
+    zray.get(cls.remote().read.remote())
+else:
+    zray.upgrade(zray.get_actor("service"), Service)
+"""
+
+
+def test_an_actor_keeps_the_modules_of_an_upgrade_whose_program_has_ended(
+    promptly, cluster, tmp_path
+):
+    head, first = cluster.add_node(), cluster.add_node(resources={"a": 1})
+    (script := tmp_path / "deploy.py").write_text(UPGRADE)
+    for action, fee in (("create", 1), ("upgrade", 22)):
+        (tmp_path / "tariff.py").write_text(f"FEE = {fee}")
+        subprocess.run([sys.executable, script, head.directory, action], check=True, timeout=60)
+    (tmp_path / "tariff.py").unlink()
+    with zray.init(address=head.directory, namespace="shared"):
+        cluster.remove_node(first)  # A running worker would name the modules too.
+        await_collection(head.directory)
+        cluster.add_node(resources={"a": 1})
+        assert zray.get(zray.get_actor("service").read.remote(), timeout=30) == 22
+
+
 CAPTURE = """
 import os, sys, zray
 
