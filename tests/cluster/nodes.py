@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import sysconfig
+import tarfile
 import textwrap
 from pathlib import Path
 from typing import Any
@@ -123,6 +124,12 @@ class Place:
         )
         self.children.append(child)
         return child
+
+    def unpack(self, fixture: Path) -> None:
+        """Put the stored data of an archive into the folder."""
+        with tarfile.open(fixture) as archive:
+            archive.extraction_filter = getattr(tarfile, "tar_filter", None)
+            archive.extractall(self.folder)
 
     def drive(
         self, text: str, *arguments: str, folder: str = "", env: dict[str, str] | None = None

@@ -5,7 +5,6 @@ mark those keys. Never write it again.
 """
 
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -51,7 +50,5 @@ def test_only_a_key_with_a_pending_timer_starts_after_a_resume(place):
 @pytest.mark.mandatory
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the fixture has bytecode of 3.11")
 def test_the_stored_fixture_goes_on(place):
-    with tarfile.open(Path(__file__).with_name("hook_timers.tar.xz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)
-        archive.extractall(place.folder)
+    place.unpack(Path(__file__).with_name("hook_timers.tar.xz"))
     assert place.drive(PROGRAM, str(place.folder)).split() == ["live"]

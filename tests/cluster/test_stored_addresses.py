@@ -4,7 +4,6 @@ stored_addresses.tar.xz has the directory that PROGRAM has left. Never write it 
 """
 
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -40,7 +39,5 @@ print(zray.get(sink.read.remote()))
 @pytest.mark.mandatory
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the fixture has bytecode of 3.11")
 def test_the_stored_fixture_goes_on(place):
-    with tarfile.open(Path(__file__).with_name("stored_addresses.tar.xz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)
-        archive.extractall(place.folder)
+    place.unpack(Path(__file__).with_name("stored_addresses.tar.xz"))
     assert place.drive(PROGRAM, str(place.folder), "read").split() == ["read"]

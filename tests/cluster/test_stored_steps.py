@@ -4,7 +4,6 @@ stored_steps.tar.xz has the directory that the first run of PROGRAM has left. Ne
 """
 
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -82,7 +81,5 @@ def test_an_edited_program_finishes_the_methods_of_its_last_run(place):
 @pytest.mark.mandatory
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the fixture has bytecode of 3.11")
 def test_the_stored_fixture_goes_on(place):
-    with tarfile.open(Path(__file__).with_name("stored_steps.tar.xz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)
-        archive.extractall(place.folder)
+    place.unpack(Path(__file__).with_name("stored_steps.tar.xz"))
     place.drive(PROGRAM, "second")
