@@ -80,8 +80,8 @@ class ContentHasher:
         of_handle: returns what stands for an ObjectRef, or for the handle or a method of an actor.
         opaque: the id() of each object that counts only by its class. Atoms always count. With
             any, the clients of libraries are opaque too.
-        is_strict: the order of dicts and of an array's memory counts, which saves sorting and
-            copying. So do by-value code, and the fields that == ignores.
+        is_strict: the order of dicts and the memory layout of arrays and frames count, which saves
+            sorting and copying. So do by-value code, and the fields that == ignores.
     """
 
     def __init__(

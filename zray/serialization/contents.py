@@ -42,7 +42,7 @@ _OFFSET_CODES: dict[str, Any] = {
 }
 _WIDE = 16
 """A frame with more columns is read by dtype, because pandas is slow to return one column."""
-_reduce = methodcaller("__reduce_ex__", 5)
+_reduce, _state = methodcaller("__reduce_ex__", 5), methodcaller("__getstate__")
 
 
 def form_of(kind: type, is_strict: bool) -> Form:
@@ -54,6 +54,8 @@ def form_of(kind: type, is_strict: bool) -> Form:
 def _form_of(kind: Any, is_strict: bool, custom: Form | None) -> Form:
     if kind is _class("numpy", "ndarray"):
         return _of_strided_array if is_strict else _of_array
+    if is_strict and kind is _class("pandas", "DataFrame"):
+        return _state  # It has whole blocks, whereas pandas builds a Series for each column.
     for module, name, form in _LIBRARY_FORMS:
         if issubclass(kind, _class(module, name)):
             return form
@@ -305,6 +307,7 @@ _STANDARD_FORMS: tuple[tuple[Any, Form], ...] = (
     (blob.EncodedSnapshot, _of_snapshot),
     (Enum, attrgetter("name", "value")),
     (CodeType, attrgetter("co_code", "co_names", "co_consts")),
+    (slice, attrgetter("start", "stop", "step")),
     (ModuleType, attrgetter("__name__")),
     (pickle.PickleBuffer, lambda buffer: xxh3_64_intdigest(buffer.raw())),
     ((set, frozenset), lambda members: ({*members}, getattr(members, "__dict__", None))),

@@ -215,6 +215,8 @@ def test_the_blocks_and_chunks_of_a_frame_do_not_count(dtype, width):
     assert len({*map(lenient, (first, pieced, restored))}) == 1
     others = whole(1, 3, 2), first.rename(columns={"c0": "x"}), first.set_axis([0, 1, 5])
     assert len({*map(lenient, (first, *others))}) == 4
+    assert len({*map(hash_of, (first, *others))}) == 4
+    assert hash_of(pieced) == hash_of(restored)
 
 
 @pytest.mark.parametrize("make", [int, str, bool, lambda n: [n], lambda n: {"a": [str(n)]}])
