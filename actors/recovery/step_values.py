@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from functools import partial
 from itertools import islice
-from types import BuiltinFunctionType, CellType, FunctionType, MethodType
-from typing import Any
+from types import BuiltinFunctionType, CellType, FunctionType, MethodType, SimpleNamespace
+from typing import Any, cast
 
 from zray.actor.handle import ActorMethod
 from zray.errors import SerializationError
@@ -19,8 +19,10 @@ from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
 from zray.remote_function import RemoteFunction
 from zray.serialization import bindings, stored_code
+from zray.serialization.contents import ATOMS
 from zray.serialization.exceptions import decode_chain, encode_chain
 from zray.serialization.instance_state import StateCodec
+from zray.serialization.module_sources import is_users_class
 from zray.serialization.start_hook import attributes_of
 
 from .attempts import Attempts
@@ -28,7 +30,7 @@ from .step_table import RAISED, End
 
 _FUNCTIONS = (FunctionType, MethodType, BuiltinFunctionType, partial)
 _MEMBERS_MAX = knobs.tunes(100)
-"""The members of each container in which zray notices that a step has replaced one."""
+"""A ChangeWatch reads this many members of a container, and this many parts of an attribute."""
 
 
 def name_of_step(function: Any) -> str:
@@ -100,7 +102,7 @@ def keep_code(unfinished: Iterable[Attempts]) -> None:
 
 
 class ChangeWatch:
-    """Notices a step's changes of its actor's attributes and of its inputs, one level deep."""
+    """Notices a step's changes of its actor's attributes and of its inputs, at a bounded cost."""
 
     def __init__(self, value: Any, transient: Container[str], call: Callable[[], Any]) -> None:
         self._value, self._transient, self._call = value, transient, call
@@ -119,24 +121,41 @@ class ChangeWatch:
         return seen | {"an argument": [*map(self._summary_of, inputs)]}
 
     def _summary_of(self, value: Any) -> Any:
-        members: Collection[Any] = ()
+        """Return the lengths and the members' ids of a value's first parts, breadth-first."""
         if type(value) is str:
             return value
-        if isinstance(value, dict):
-            members = dict.values(value)
-        elif type(value) in (list, set, deque):
-            members = value
-        elif is_dataclass(type(value)):
-            members = [getattr(value, each.name, None) for each in fields(value)]
-        self._kept += (parts := [value, *islice(members, _MEMBERS_MAX)])
-        is_array = type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
-        has_bytes = is_array and not (value.dtype.hasobject or value.dtype.names)
-        return len(members), [*map(id, parts)], has_bytes and value.flat[:_MEMBERS_MAX].tobytes()
+        parts, summary = [value], list[Any]((id(value),))
+        self._kept.append(value)
+        for part in islice(parts, _MEMBERS_MAX):
+            members = _members_of(part)
+            self._kept += (first := [*islice(members, _MEMBERS_MAX)])
+            summary += len(members), [*map(id, first)], _bytes_of(part)
+            if len(parts) < _MEMBERS_MAX:
+                parts += (each for each in first if type(each) not in ATOMS)
+        return summary
 
     def changed(self) -> str:
         """Return the name of something that has changed, or ""."""
         before, after = self._before, self._read()
         return next((name for name in before | after if before.get(name) != after.get(name)), "")
+
+
+def _members_of(value: Any) -> Collection[Any]:
+    if isinstance(value, dict):
+        return dict.values(value)
+    if type(value) in (list, set, deque) or isinstance(value, tuple):
+        return cast("Collection[Any]", value)
+    if is_dataclass(type(value)):
+        return [getattr(value, each.name, None) for each in fields(value)]
+    # An object without == is a client, as in inputs_of().
+    is_record = type(value) is SimpleNamespace or (is_users_class(type(value)) and _is_value(value))
+    return getattr(value, "__dict__", {}).values() if is_record else ()
+
+
+def _bytes_of(value: Any) -> Any:
+    is_array = type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
+    has_bytes = is_array and not (value.dtype.hasobject or value.dtype.names)
+    return has_bytes and value.flat[:_MEMBERS_MAX].tobytes()
 
 
 def _state_of_generator(value: Any) -> Any:

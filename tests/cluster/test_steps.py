@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import httpx
 import numpy as np
@@ -176,6 +177,7 @@ def test_the_calls_and_steps_inside_a_step_happen_once(kind, world):
         "changed self.rows",
         "self.weights",
         "self.rng",
+        "self.orders",
         "an argument",
         "set a timer",
         "without waiting",
@@ -185,7 +187,9 @@ def test_a_repeat_never_loses_the_side_effect_of_a_step(kind, effect, world):
     def body(self):
         me = zray.get_runtime_context().current_actor
         local, self.weights, self.rng = [], np.zeros(3), np.random.default_rng()
+        self.orders = {"ann": [SimpleNamespace(paid=False)]}
         effects = {
+            "self.orders": lambda: setattr(self.orders["ann"][0], "paid", True),
             "changed self.rows": lambda: self.rows.append(1),
             "an argument": lambda: local.append(1),
             "self.weights": lambda: self.weights.fill(1),
