@@ -37,7 +37,7 @@ def split_returns(value: Any, returns: int, label: str, *, yielded: list[Any]) -
         ) from error
     if is_generator(value):
         while len(yielded) <= returns and (each := advance(iterator)) is not END:
-            yielded.append(_snapshot(each))
+            yielded.append(snapshot_of(each))
         _drop_surplus(yielded, returns, label)
         return yielded
     values: list[Any] = []
@@ -53,16 +53,18 @@ async def split_returns_async(
     if not hasattr(value, "__anext__"):
         return split_returns(value, returns, label, yielded=yielded)
     async for each in iterate_async(value):
-        yielded.append(_snapshot(each))
+        yielded.append(snapshot_of(each))
         if len(yielded) > returns:
             break
     _drop_surplus(yielded, returns, label)
     return yielded
 
 
-def _snapshot(value: Any) -> Any:
+def snapshot_of(value: Any) -> Any:
     """Encode a yielded value before the generator resumes and can change it."""
-    return value if type(value) in PLAIN else EncodedSnapshot(value)
+    return (
+        value if type(value) in PLAIN or type(value) is EncodedSnapshot else EncodedSnapshot(value)
+    )
 
 
 def _drop_surplus(yielded: list[Any], returns: int, label: str) -> None:

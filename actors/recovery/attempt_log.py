@@ -20,10 +20,10 @@ from zray.session.routes import ActorRoute
 from .. import current_task
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
-from ..fingerprints import Fingerprints
 from ..generators import iterator_of
 from ..method_warnings import warn_once
 from ..methods.instance import Instance
+from ..multiple_returns import snapshot_of
 from .attempts import (
     IN_STEP,
     LOST_RESULT,
@@ -61,7 +61,7 @@ class AttemptLog:
         self._instance, self._log, self._output_commit = instance, log, output_commit
         self.tasks, self._process = context.runtime.session.tasks, context.runtime.session.process
         self.earlier = AttemptTable()
-        self._fingerprints = Fingerprints(context.runtime)
+        self._fingerprints = context.fingerprints
         self._fingerprints.follow_journaled_calls()
         self.call = ActorCall(b"", 0, b"", 0, "", 0, b"")
         self.has_caller = True
@@ -231,11 +231,12 @@ class AttemptLog:
             is_repeat, self.is_repeat = self.is_repeat, False  # The items are no results.
             try:
                 for index, item in enumerate(iterator):
+                    snapshot = snapshot_of(item)  # A reducer may change its object.
                     self.refuse(self._check_item(index, item))
                     self.before_output()
                     if has_consumer:
                         try:
-                            yield item
+                            yield snapshot
                         except GeneratorExit:
                             has_consumer = False
                     # The state must include whatever has led to the calls of an earlier attempt.

@@ -8,7 +8,6 @@ share one object (content addressing).
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -39,6 +38,7 @@ from zray.serialization.exceptions import encode_exception
 
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
+from ..method_warnings import warn_once
 from ..methods.batches import BATCHED, members_of
 from ..methods.instance import Instance
 from ..stream_items import StreamItems
@@ -109,7 +109,6 @@ class Deduplicator:
         """The replies to the calls that have left each running batch."""
         self._fingerprints: dict[ObjectId, int] = {}
         """Those of recent arguments, because many calls may pass one large object."""
-        self._warned: set[tuple[str, Verdict]] = set()
 
     def _write(self, kind: int, content: Any) -> int:
         return self._journal.append(kind, packb(content))
@@ -245,14 +244,14 @@ class Deduplicator:
     def _apply(self, call: ActorCall, key: IdempotencyKey, match: Match) -> list[Reply] | None:
         verdict, position, claim = match
         if verdict in _REFUSALS:
-            self._warn(call, verdict, f"is refused: {_REFUSALS[verdict]}")  # It may be one-way.
+            self._warn(call, f"is refused: {_REFUSALS[verdict]}")  # It may be one-way.
             return _fail(call, self._error(call, _REFUSALS[verdict], _ADVICE, "is refused"))
         if verdict is Verdict.RUN:
             if claim.redeems:
                 call.arguments = claim.arguments
             elif position & MOVED:
                 text = "is new in the retry of its task, and runs. The calls that the retry repeats"
-                self._warn(call, verdict, text + " with the same arguments still do not run again")
+                self._warn(call, text + " with the same arguments still do not run again")
             if claim.redeems or position & MOVED:
                 self._interactions.mark_unreplayable()  # The log has the call as it was sent.
             # The ids of the call's own outgoing calls derive from its position.
@@ -260,18 +259,14 @@ class Deduplicator:
             return None
         if verdict is Verdict.DEFER:
             text = "has other arguments than in an earlier attempt of its task. The first call"
-            self._warn(call, verdict, text + " stands, unless only the order has changed")
+            self._warn(call, text + " stands, unless only the order has changed")
         entry = self.table.at(key.parent, position)
         assert entry is not None
         self.table.claim(entry, claim)
         return self._repeat(call, entry)
 
-    def _warn(self, call: ActorCall, verdict: Verdict, text: str) -> None:
-        if (call.target.name, verdict) not in self._warned:
-            self._warned.add((call.target.name, verdict))
-            print(
-                f"zray: warning: a call of {self._label(call)} {text}. {_ADVICE}", file=sys.stderr
-            )
+    def _warn(self, call: ActorCall, text: str) -> None:
+        warn_once(f"warning: a call of {self._label(call)} {text}. {_ADVICE}")
 
     def _label(self, call: ActorCall) -> str:
         return f"{self._instance.class_name}.{call.target.name}"

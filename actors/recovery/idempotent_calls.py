@@ -37,6 +37,7 @@ from zray.protocol.method_names import (
 )
 from zray.protocol.rows import CallingTask
 from zray.refs import ObjectRef
+from zray.serialization.blob import PLAIN
 from zray.session.routes import ActorRoute, persistent, sending_key
 
 from .. import current_task
@@ -48,6 +49,7 @@ from .call_matching import NESTED_BITS
 from .idempotency_keys import MATCHING_VERSION, IdempotencyKeys, lane_at, lane_of
 
 _READY = "__ray_ready__"
+_WITHOUT_REDUCER = frozenset((*PLAIN, ObjectRef))
 _UNCONFIRMED_MAX = knobs.tunes(16, tiny=1)
 """The number of finished tasks for which a busy worker asks for one receipt."""
 _RECEIPT_S = 1.0
@@ -121,12 +123,13 @@ class IdempotentCalls:
             prefix = self._prefixes.get((route.identity, method))
             if prefix is not None:
                 generator, actor = self.idempotency_keys, route.identity
+                sent = self._encoded(route, args, kwargs)
                 tag = self._tag_of(route, method, returns, args, kwargs)
                 with self._lock:
                     position = generator.next_position(actor)
                 field = complete_prefix(prefix, position, tag)
                 try:
-                    number = call(route, field, returns, args, kwargs, retries, *rest)
+                    number = call(route, field, returns, *sent, retries, *rest)
                 except BaseException:
                     with self._lock:
                         generator.roll_back(actor, generator.at(position))
@@ -153,6 +156,7 @@ class IdempotentCalls:
             self.idempotency_keys.next_position(route.identity, lane, route.name)
             self.has_unreported = True
             return 0
+        sent = self._encoded(route, args, kwargs)
         placed = idempotency_key = self._next_idempotency_key(parent, route, lane)
         try:
             if journaled is not None:
@@ -162,21 +166,22 @@ class IdempotentCalls:
                 retries = persistent(retries) if route.address else retries
             else:
                 placed.tag = self._tag_of(route, method, returns, args, kwargs)
-            number = call(
-                route,
-                with_idempotency_key(method, placed),
-                returns,
-                args,
-                kwargs,
-                retries,
-                *rest,
-            )
+            field = with_idempotency_key(method, placed)
+            number = call(route, field, returns, *sent, retries, *rest)
         except BaseException:
             with self._lock:
                 self.idempotency_keys.roll_back(route.identity, idempotency_key)
             raise
         self._on_sent(route, method, parent, lane_at(idempotency_key.position), number)
         return number
+
+    def _encoded(
+        self, route: ActorRoute, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Pickle arguments before their fingerprint, because a reducer may change its object."""
+        if _WITHOUT_REDUCER.issuperset(map(type, (*args, *kwargs.values()) if kwargs else args)):
+            return args, kwargs
+        return (self._runtime.actors.encode(route, args, kwargs),), {}
 
     def on_submitted(self) -> None:
         """Record the origins of a task's references if it may pass them to a journaled actor."""

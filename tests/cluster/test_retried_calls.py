@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests.cluster import durable_methods
 from tests.waiting import wait_until
 from zray import errors
 from zray.util.state import list_objects
@@ -259,3 +260,27 @@ def test_a_greedy_reader_loses_only_its_large_replies(node, tmp_path):
 
     retried(tmp_path, work, True, False)
     assert zray.get(ledger.all.remote()) == ["a"]
+
+
+class Drained:
+    """Its reducer works only once."""
+
+    def __init__(self, text):
+        self.letters = iter(text)
+
+    def __reduce__(self):
+        return str, ("".join(self.letters),)
+
+
+@pytest.mark.parametrize("kind", ["task", "state", "key"])
+def test_a_fingerprint_takes_nothing_from_the_value_that_is_sent(node, kind):
+    def send(_self, ledger):
+        yield from zray.get([ledger.add.remote(Drained("a")), ledger.add.remote(row=Drained("b"))])
+        yield Drained("c")
+
+    ledger = durable_methods.create("state")
+    if kind == "task":
+        stream = zray.remote(send).remote(None, ledger)
+    else:
+        stream = durable_methods.create(kind).stream.remote(send, ledger)
+    assert durable_methods.get([*stream]) == ["a", "b", "c"]

@@ -276,11 +276,7 @@ class ActorClient:
         else:
             if self._connection.closed:
                 self._connection.check_usable()  # Large arguments would need the store.
-            process = route.process
-            is_remote = process is not None and node_of(process) != self._connection.node
-            # Each checkpoint of a journaled caller would copy the arguments of such pending calls.
-            is_checkpointed = route.is_journaled and self._hooks.recorder is not None
-            limit = EAGER_BYTES_MAX if is_remote and not is_checkpointed else 0
+            limit = self._eager_bytes_max(route)
             call = encode_arguments(self._client, args, kwargs, eager_bytes_max=limit)
             # A journal keeps the arguments of its calls, and would pin a whole slab for each.
             slab = None if route.is_journaled else self._slab
@@ -300,6 +296,17 @@ class ActorClient:
         if dependencies and not self._lineage.drop_if_full():
             self._lineage.record_call(number, (route.actor, method), dependencies)
         return number
+
+    def encode(self, route: ActorRoute, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
+        """Encode the arguments of a call(), which takes the result as its only argument."""
+        limit = self._eager_bytes_max(route)
+        return encode_arguments(self._client, args, kwargs, eager_bytes_max=limit)
+
+    def _eager_bytes_max(self, route: ActorRoute) -> int:
+        is_remote = route.process is not None and node_of(route.process) != self._connection.node
+        # Each checkpoint of a journaled caller would copy the arguments of such pending calls.
+        is_checkpointed = route.is_journaled and self._hooks.recorder is not None
+        return EAGER_BYTES_MAX if is_remote and not is_checkpointed else 0
 
     def call_with_data(
         self,
