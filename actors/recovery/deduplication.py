@@ -63,6 +63,10 @@ _REFUSALS = {
     Verdict.REFUSE_DEFERRED: "the retry of its task has changed the order of the calls, and an"
     " earlier call of the method has been taken for this one, so that call has not run",
 }
+_BY_ORDER = (
+    "is matched with one of its task's earlier attempt only by their order, because its arguments"
+    " contain a reference of unknown origin"
+)
 _WRONG_NONE = (
     "the retry of its task has changed the order of the calls, and an earlier call of the method"
     " has been given None in place of its result or exception"
@@ -239,6 +243,9 @@ class Deduplicator:
         )
         if match.verdict is not Verdict.REPEAT and table.may_repeat_lost(key):
             return self._refuse_lost(call)
+        is_known = claim.fingerprint & NESTED_BITS and match.claim.fingerprint & NESTED_BITS
+        if match.verdict is Verdict.REPEAT and not is_known:
+            self._warn(call, _BY_ORDER)
         return self._apply(call, key, match)
 
     def _apply(self, call: ActorCall, key: IdempotencyKey, match: Match) -> list[Reply] | None:

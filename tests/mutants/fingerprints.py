@@ -43,4 +43,18 @@ FINGERPRINTS = (
         "if True else",
         "tests/multinode/test_checksums_0_4.py",
     ),
+    Fault(
+        "fingerprints: a call's arguments are hashed before they are pickled",
+        "actors/recovery/idempotent_calls.py",
+        "(self._runtime.actors.encode(route, args, kwargs),), {}",
+        "args, kwargs",
+        "tests/cluster/test_retried_calls.py -k takes_nothing",
+    ),
+    Fault(
+        "fingerprints: an item is hashed before it is pickled",
+        "actors/recovery/attempt_log.py",
+        "snapshot = snapshot_of(item)",
+        "snapshot = item",
+        "tests/cluster/test_retried_calls.py -k takes_nothing",
+    ),
 )

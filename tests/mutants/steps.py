@@ -82,4 +82,11 @@ STEPS = (
         " and",
         "tests/cluster/test_steps.py -k live_reader",
     ),
+    Fault(
+        "steps: a change inside a nested value goes unnoticed",
+        "actors/recovery/step_values.py",
+        "if len(parts) < _MEMBERS_MAX:",
+        "if False:",
+        "tests/cluster/test_steps.py -k self.orders",
+    ),
 )
