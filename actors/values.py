@@ -75,11 +75,13 @@ def _args_and_kwargs(call: list[Any], writable: bool) -> tuple[tuple[Any, ...], 
     return tuple(args), kwargs
 
 
+def is_for_gateway(method: MethodField) -> bool:
+    return type(method) is bytes and client_of(method) is not None
+
+
 def encode_result(value: Any, method: MethodField) -> blob.Encoded:
     """Serialize the result of the call with this method field, in a form that its caller reads."""
-    if type(method) is bytes and client_of(method) is not None:
-        return encode_for_gateway(value)
-    return blob.encode(value)
+    return encode_for_gateway(value) if is_for_gateway(method) else blob.encode(value)
 
 
 class ValueIO:

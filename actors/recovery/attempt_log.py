@@ -24,6 +24,7 @@ from ..generators import iterator_of
 from ..method_warnings import warn_once
 from ..methods.instance import Instance
 from ..multiple_returns import snapshot_of
+from ..values import is_for_gateway
 from .attempts import (
     IN_STEP,
     LOST_RESULT,
@@ -226,12 +227,14 @@ class AttemptLog:
     def checked_items(self, generator: Any) -> Generator[Any]:
         """Yield the items of a generator, each after the journal has its checksum."""
         iterator, has_consumer = iterator_of(generator), True
+        is_data = is_for_gateway(self.call.method)
         with contextlib.ExitStack() as stack:
             stack.callback(getattr(iterator, "close", lambda: None))
             is_repeat, self.is_repeat = self.is_repeat, False  # The items are no results.
             try:
                 for index, item in enumerate(iterator):
-                    snapshot = snapshot_of(item)  # A reducer may change its object.
+                    # The pickle comes first, because a reducer may change its object.
+                    snapshot = item if is_data else snapshot_of(item)
                     self.refuse(self._check_item(index, item))
                     self.before_output()
                     if has_consumer:

@@ -2,6 +2,7 @@
 
 import array
 import asyncio
+import time
 
 import numpy as np
 import pytest
@@ -49,7 +50,16 @@ def store(self, _ledger):
     self.stored = {10: zray.put(10), 70: zray.put(70)}
 
 
+class Stamped:
+    def __init__(self, amount):
+        self.amount = amount
+
+    def __getstate__(self):
+        return {"amount": self.amount, "saved_at": time.time()}
+
+
 FORMS = {
+    "stamped": lambda _self, n: [Stamped(n), zray.put(Stamped(0))],
     "frame": lambda _self, n: pytest.importorskip("pandas").DataFrame({"n": [n], "to": "ann"}),
     "array": lambda _self, n: array.array("q", [n]),
     "task": lambda _self, n: echo.remote(n),

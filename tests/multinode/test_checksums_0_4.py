@@ -66,12 +66,13 @@ PROGRAM = """
 @pytest.mark.parametrize("change", ["upgrade", "rollback", "raise"])
 def test_equal_attempts_raise_no_alarm(place, tmp_path, change):
     old, new = last_release.install(tmp_path / "old"), Path(sys.executable).parent
-    where = {"env": place.env | {"PYTHONPATH": ""}, "cwd": place.folder, "text": True}
+    where = {"env": place.env, "cwd": place.folder, "text": True}
     (marks := tmp_path / "marks").mkdir()
 
     def command(release, name, *words):
         line = [release / "zray-node", *words, "--dir", place.folder / name]
-        return subprocess.check_output(line, timeout=90, **where)
+        env = place.env | {"PYTHONPATH": ""} if release == old else place.env
+        return subprocess.check_output(line, timeout=90, **where | {"env": env})
 
     def start(release, name):
         role = ("--head",) if name == "near" else ("--join", head["address"])

@@ -53,8 +53,8 @@ FINGERPRINTS = (
     Fault(
         "fingerprints: an item is hashed before it is pickled",
         "actors/recovery/attempt_log.py",
-        "snapshot = snapshot_of(item)",
-        "snapshot = item",
+        "else snapshot_of(item)",
+        "else item",
         "tests/cluster/test_retried_calls.py -k takes_nothing",
     ),
 )

@@ -83,7 +83,7 @@ STEPS = (
         "tests/cluster/test_steps.py -k live_reader",
     ),
     Fault(
-        "steps: a change inside a nested value goes unnoticed",
+        "durable methods: a change inside a nested value goes unnoticed",
         "actors/recovery/step_values.py",
         "if len(parts) < _MEMBERS_MAX:",
         "if False:",

@@ -25,6 +25,8 @@ class DeterminantLog:
         self._log, self._checkpointer, self._attempts = log, checkpointer, attempts
         self.is_paused = False
         """The running code is not part of a replay."""
+        self.is_pickling = False
+        """That code pickles an output, which a repeat of the call must pickle alike."""
         self._replayed: deque[Any] = deque()
         self._is_recording = False
         self._last_call = self._count = 0
@@ -37,7 +39,7 @@ class DeterminantLog:
     def read(self, name: str, source: Callable[[], Any]) -> Any:
         """Return the next replayed value, or a new value from `source`."""
         if self.is_paused:
-            return source()
+            return self._attempts.read(f"pickled {name}", source) if self.is_pickling else source()
         if self._replayed and not self._log.is_rerun:
             return self._replayed.popleft()
         if not self._is_recording:

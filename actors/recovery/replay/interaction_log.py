@@ -159,7 +159,7 @@ class InteractionLog:
         label = f"put in {site}"
         if self._pins.is_replaying and self._earlier[label]:
             return restore(self._earlier[label].popleft())
-        ref: Ref = self._inside(store)
+        ref: Ref = self._inside(store, is_pickling=True)
         self._pins.created.append(weakref.ref(ref))
         self._record(label, ref.id)
         return ref
@@ -229,7 +229,7 @@ class InteractionLog:
         if self._pins.is_replaying and earlier:
             earlier_id = earlier.popleft()[:OBJECT_ID_BYTES]
         if earlier_id is None:
-            number = self._inside(submit)
+            number = self._inside(submit, is_pickling=True)
         elif route.is_journaled and earlier_id not in self.answered:
             number = self._inside(partial(self._outgoing.resubmit, earlier_id, submit))
         else:
@@ -272,7 +272,8 @@ class InteractionLog:
         finally:
             self.is_paused = self._determinants.is_paused = False
 
-    def _inside(self, interact: Callable[[], Any]) -> Any:
+    def _inside(self, interact: Callable[[], Any], *, is_pickling: bool = False) -> Any:
+        self._determinants.is_pickling = is_pickling
         self.is_paused = self._determinants.is_paused = True  # Inlines paused().
         self._tracker.suspend()
         try:
@@ -282,7 +283,7 @@ class InteractionLog:
             raise
         finally:
             self._tracker.resume()
-            self.is_paused = self._determinants.is_paused = False
+            self.is_paused = self._determinants.is_paused = self._determinants.is_pickling = False
 
     def _record(self, label: str, result: Any) -> None:
         if not self._pins.is_replaying:
