@@ -56,6 +56,7 @@ def failures(faults: list[Fault]) -> list[str]:
         for name in FOLDERS:
             shutil.copytree(ROOT / name, tree / name, symlinks=True)
         shutil.copy(ROOT / "pyproject.toml", tree)
+        (tree / ".git").symlink_to(ROOT / ".git")  # Some tests install the last release from it.
         for fault in faults:
             try:
                 if any(is_killed(fault, tree) for _ in range(ATTEMPTS)):
