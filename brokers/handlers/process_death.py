@@ -102,7 +102,7 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
 def _warn_of_open_calls(node: Node, worker: WorkerProcess) -> None:
     is_final = worker.killed and not node.actor_manager.may_restart(worker.process)
     if is_final and node.workers.count_open_calls(worker):
-        node.log_forwarder.warn(job_of(worker.env), killed_in_call(worker.label))
+        node.log_forwarder.warn(job_of(worker.env), killed_in_call(worker.label or "an actor"))
 
 
 def _record_failed_start(
