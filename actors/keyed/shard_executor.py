@@ -430,10 +430,21 @@ class ShardExecutor:
         identity, unfinished = (call.client, call.number), self.open_calls.unfinished
         is_new_link = identity not in self.open_calls.unclaimed
         self.open_calls.unclaimed.discard(identity)
-        if identity not in unfinished or (
-            call.returns == STREAMING and is_new_link and self.queue.turn_of(identity)
+        if (
+            identity not in unfinished
+            or (call.returns == STREAMING and is_new_link and self.queue.turn_of(identity))
+            or self._is_answered_early(call)
         ):
             self.run_unkeyed(Skip(call, Reason.DUPLICATE))
+
+    def _is_answered_early(self, call: ActorCall) -> bool:
+        """Return whether the original of a duplicate was cancelled, and still keeps its place."""
+        key = self.open_calls.unfinished[call.client, call.number]
+        if key is None or not self.parts.replies.is_answered_remotely(call):
+            return False
+        with self.instance.lock:
+            original = key.mailbox.find_waiting(call.client, call.number)
+        return original is not None and original.is_answered
 
     def _start(self, key: ActiveKey, now: float) -> None:
         mailbox, pauses = key.mailbox, self.pauses

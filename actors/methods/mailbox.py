@@ -556,7 +556,9 @@ class Mailbox:
             self.last_numbers[client] = number
         else:
             return False
-        if client in (unanswered := self._callers.unanswered) and not is_replayed:
+        # The reply to a cancelled call may have left already, and a duplicate must get it again.
+        unanswered = self._callers.unanswered
+        if client in unanswered and not (is_replayed or call.is_answered):
             unanswered[client][number] = None
         return True
 

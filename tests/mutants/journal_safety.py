@@ -58,4 +58,18 @@ JOURNAL_SAFETY = (
         "",
         _SNAPSHOTS + "current_copy_wins",
     ),
+    Fault(
+        "lost replies: a cancelled call counts as unanswered",
+        "actors/methods/mailbox.py",
+        "(is_replayed or call.is_answered)",
+        "is_replayed",
+        "tests/netns/test_partitions.py -k lost_its_reply",
+    ),
+    Fault(
+        "lost replies: a shard ignores the duplicate of a cancelled call",
+        "actors/keyed/shard_executor.py",
+        "or self._is_answered_early(call)",
+        "",
+        "tests/netns/test_partitions.py -k lost_its_reply",
+    ),
 )

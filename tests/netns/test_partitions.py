@@ -6,6 +6,7 @@ cluster must recover after the partition heals.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import threading
@@ -19,7 +20,8 @@ import zray
 from tests.netns.conftest import Fleet, Node
 from tests.tiers import sweep
 from tests.waiting import wait_until
-from zray.errors import ActorDiedError, NodeDiedError, WorkerCrashedError
+from zray.errors import ActorDiedError, NodeDiedError, TaskCancelledError, WorkerCrashedError
+from zray.util import state
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 TICK_S = 0.005
@@ -229,3 +231,52 @@ def test_the_other_nodes_restart_when_the_head_is_partitioned_for_longer_than_a_
     fleet.await_all()
     zray.init(str(head.directory), log_to_driver=False)
     await_use(fleet)
+
+
+class Gate:
+    def __init__(self, _key=None):
+        pass
+
+    def wait_for(self, path):
+        while not path.exists():
+            time.sleep(STEP_S)
+
+
+class AsyncGate(Gate):
+    async def wait_for(self, path):
+        await asyncio.to_thread(super().wait_for, path)
+
+
+@pytest.mark.short_lease
+@pytest.mark.slow
+@pytest.mark.timeout(150)
+@pytest.mark.parametrize("is_still_queued", [False, True])
+def test_a_cancelled_call_ends_although_a_link_has_lost_its_reply(fleet, tmp_path, is_still_queued):
+    _head, near, far = fleet.nodes
+    there = NodeAffinitySchedulingStrategy(far.node_id, soft=False)
+    options = {"lifetime": "detached", "scheduling_strategy": there}
+    zray.shutdown()
+    with zray.init(str(far.directory), namespace="gates"):
+        single = zray.remote(Gate).options(name="single", **options).remote()
+        keys = zray.KeyedActors(AsyncGate, name="keys", shards=1, **options)
+        zray.get([each.wait_for.remote(tmp_path) for each in (single, keys["a"])])
+    zray.init(str(near.directory), namespace="gates")
+    gates = zray.get_actor("single"), zray.get_actor("keys")["a"]
+    zray.get([each.wait_for.remote(tmp_path) for each in gates])
+    running = [each.wait_for.remote(tmp_path / "open") for each in gates]
+    queued = [each.wait_for.remote(tmp_path) for each in gates]
+    wait_until(lambda: all("in the queue" in str(state.why(each)) for each in queued), 20)
+    far.machine.drop_towards(near.machine)
+    for each in queued:
+        zray.cancel(each)
+    wait_until(lambda: all("is gone" in each.log() for each in (near, far)), 60)
+    if not is_still_queued:
+        (tmp_path / "open").touch()
+    far.machine.restore_towards(near.machine)
+    if is_still_queued:  # Another key answers after the shard has seen the resent calls.
+        zray.get(zray.get_actor("keys")["b"].wait_for.remote(tmp_path), timeout=60)
+        (tmp_path / "open").touch()
+    zray.get(running, timeout=60)
+    for each in reversed(queued):
+        with pytest.raises(TaskCancelledError):
+            zray.get(each, timeout=20)
