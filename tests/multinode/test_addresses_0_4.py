@@ -64,6 +64,10 @@ PROGRAM = """
     if has_outage:
         print("paid", flush=True)
         input()
+    while has_outage:  # A driver's call fails if it precedes the news of the revival.
+        with contextlib.suppress(zray.errors.ActorDiedError, zray.errors.ReplayError):
+            zray.get([each.count.remote("") for each in accounts])
+            break
     for each in accounts:
         assert await_count(each, "paid", paid) == paid
         await_count(each, "tick", zray.get(each.count.remote("tick")) + 2)
