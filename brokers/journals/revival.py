@@ -539,6 +539,8 @@ class Revival:
     ) -> None:
         if policy.may_lack_journal(record):
             await self.catalog.swap(record.key, seen, None)
+        elif await self._yields(record):
+            attempts.problem = ""
         else:
             path = store.path(record.actor)
             attempts.problem = f"{path} is missing; {delete_advice(record)}"

@@ -73,3 +73,16 @@ def test_the_only_copy_is_refused_until_the_current_one_is_back(cluster, has_end
     restore_current()
     cluster.restart(one)
     assert create(cluster, head, get_if_exists=True, **ONE_COPY) == 2
+
+
+@pytest.mark.parametrize("missing", [0, 1], ids=["replica", "primary"])
+@scenario
+def test_a_missing_copy_fails_no_lookup_if_another_node_has_one(cluster, missing):
+    nodes = cluster.start(), cluster.start(1, SLOT)
+    create(cluster, nodes[0], **REPLICATED)
+    assert add(cluster, nodes[0]) == 1
+    cluster.kill(*nodes)
+    for path in Path(nodes[missing].directory).glob("*.journal"):
+        path.unlink()
+    nodes = [*map(cluster.restart, nodes)]
+    assert add(cluster, nodes[missing]) == 2
