@@ -8,7 +8,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import fields, is_dataclass
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from types import BuiltinFunctionType, CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any, cast
@@ -149,7 +149,12 @@ def _members_of(value: Any) -> Collection[Any]:
         return [getattr(value, each.name, None) for each in fields(value)]
     # An object without == is a client, as in inputs_of().
     is_record = type(value) is SimpleNamespace or (is_users_class(type(value)) and _is_value(value))
-    return getattr(value, "__dict__", {}).values() if is_record else ()
+    attributes = getattr(value, "__dict__", {}) if is_record else {}
+    return [
+        each
+        for name, each in attributes.items()
+        if type(getattr(type(value), name, None)) is not cached_property
+    ]
 
 
 def _bytes_of(value: Any) -> Any:

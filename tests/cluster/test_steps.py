@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from types import SimpleNamespace
 
 import httpx
@@ -425,3 +426,23 @@ def test_a_finished_call_frees_its_outcomes_without_the_garbage_collector(kind):
 
     actor = create(kind)
     assert [get(actor.run.remote(body)) for _ in range(5)][-1] <= 2
+
+
+@PLAIN
+def test_a_step_may_read_a_cached_property(kind, world):
+    class Settings:
+        __hash__ = None
+
+        def __eq__(self, other):
+            return type(other) is type(self)
+
+    def body(self):
+        Settings.question = cached_property(lambda _settings: "a")
+        Settings.question.__set_name__(Settings, "question")
+        self.settings = Settings()
+        answer = zray.step(lambda: world.ask(self.settings.question))
+        del self.settings, Settings.question  # Python 3.11 cannot pickle the property's lock.
+        world.crash()
+        return answer
+
+    assert [get(create(kind).run.remote(body))] == world.answers
