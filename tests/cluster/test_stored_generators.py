@@ -6,7 +6,6 @@ stored_generators.tar.xz has the directories that PROGRAM has left: "shared" wit
 
 import json
 import sys
-import tarfile
 from pathlib import Path
 
 import numpy as np
@@ -61,7 +60,5 @@ def test_each_walker_continues_its_gaussian_numbers(place, kind):
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the fixture has bytecode of 3.11")
 @pytest.mark.parametrize(("kind", "drawn"), [("keys", range(6)), ("shared", [0, 2, 4, 5, 6, 7])])
 def test_the_stored_fixture_goes_on(place, kind, drawn):
-    with tarfile.open(Path(__file__).with_name("stored_generators.tar.xz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)
-        archive.extractall(place.folder)
+    place.unpack(Path(__file__).with_name("stored_generators.tar.xz"))
     assert walk(place, kind) == normals(drawn)

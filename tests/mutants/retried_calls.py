@@ -47,4 +47,11 @@ RETRIED_CALLS = (
         "if False:",
         "tests/sim/test_retried_tasks.py",
     ),
+    Fault(
+        "retried calls: a match by the order alone is silent",
+        "actors/recovery/deduplication.py",
+        "self._warn(call, _BY_ORDER)",
+        "pass",
+        "tests/cluster/test_retried_calls.py -k order_alone",
+    ),
 )
