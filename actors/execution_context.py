@@ -121,6 +121,11 @@ class ExecutionContext(ABC):
         self.queue.items.extend(deliveries)
         self.wake_main()
 
+    def read_arrived(self) -> None:
+        """Queue the work of all messages that have arrived, so that their calls share a commit."""
+        if count := len(self.runtime.connection.transport.arrived):
+            self.runtime.receiver.read_pending(count)
+
     @property
     def is_congested(self) -> bool:
         """Whether so many results are unread that no new work may start (backpressure)."""

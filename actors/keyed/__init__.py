@@ -26,5 +26,6 @@ Files (P = pure state machine, S = does I/O):
     hub.py             S  callbacks in the worker's main loop
     shard.py           S  the actor class of a shard
     shard_store.py     S  its state: a table of rows
+    recent_rows.py     P  the rows that the database or the journal lacks
     database.py        S  the LMDB file with the older rows
 """

@@ -102,8 +102,8 @@ class ShardExecutor:
         self.fibers = fibers = Fibers(hub, context.runtime)
         self.open_calls = calls = OpenCalls(store, instance)
         calls.recover_attempts(parts.attempts.earlier)
-        if parts.attempts.earlier:
-            rng_state.reseed_rngs()  # A repeated turn may draw the checkpoint's numbers.
+        if parts.attempts.earlier or parts.commits.completed or instance.incarnation:
+            rng_state.reseed_rngs()  # Earlier turns may have drawn the checkpoint's numbers.
         self.queue = queue = RunQueue(instance, fibers, calls, shard.interleave, self._run)
         suspects = Suspects(parts.attempts.earlier, calls.expected, time.time())
         self.blame = blame = Blame(parts.commits, queue, suspects)
@@ -130,6 +130,7 @@ class ShardExecutor:
             context, instance, store, hub, queue, calls, activations, suspects, self._change_code
         )
         self._watches: dict[bytes, list[ActorCall]] = {}
+        self._postponed_at = 0
         if loop is not None:
             vars(loop)["run_in_executor"] = partial(self._run_in_executor, loop.run_in_executor)
         self._install_hooks()
@@ -337,6 +338,8 @@ class ShardExecutor:
 
     def _on_nothing_to_start(self) -> None:
         context, mailbox = self.context, self.instance.mailbox
+        if self.commits.is_dirty and self._waits_for_queued_work():
+            return
         self.commit()
         self.blame.record(None)
         if self.queue.turns or self.hub.loop is not None or context.runtime.session.actors.dirty:
@@ -351,6 +354,16 @@ class ShardExecutor:
             and not self.queue.turns
         ):
             self.dispatcher.on_stopped(self.instance)
+
+    def _waits_for_queued_work(self) -> bool:
+        """Let the worker's other queued work, such as woken turns, share the commit."""
+        if self.hub.loop is not None or self._postponed_at == self.commits.completed:
+            return False  # The event loop has read all messages, or that work has run no turn.
+        self.context.read_arrived()
+        if has_work := bool(self.context.queue.items):
+            self._postponed_at = self.commits.completed
+            self.queue.run_soon()
+        return has_work
 
     def commit(self, *, has_output: bool = False) -> None:
         """Commit the finished turns. With `has_output`, the running one sends something next."""

@@ -1,8 +1,8 @@
 """The state of a shard: a table of rows. database.py lists their kinds.
 
-The latest rows are attributes of the Shard, so the checkpoint before each reply has them, and all
-rows that change between two checkpoints commit together. They move to the database from time to
-time, after a checkpoint with the same rows is on the disk.
+Each checkpoint follows a ROWS record with the changed rows, so all rows that change between two
+checkpoints commit together. They move to the database from time to time, after the journal with the
+same rows is on the disk. Up to cluster version 5, each checkpoint has all recent rows instead.
 """
 
 from __future__ import annotations
@@ -14,15 +14,17 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from zray.client import global_state
 from zray.journal.checkpoints import ShardRecord
-from zray.journal.journal import DATABASE_SUFFIX
-from zray.protocol import knobs
-from zray.protocol.packing import unpackb
+from zray.journal.journal import DATABASE_SUFFIX, Journal
+from zray.journal.journal_reader import ROWS
+from zray.protocol import knobs, version
+from zray.protocol.packing import packb, unpackb
 from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
 from zray.serialization.routing_keys import unpack_key
 
 from ..recovery.state_store import StateStore
 from .database import CODE, HOLE, LONG_STATE, OPEN_CALL, STATE, StateDatabase
+from .recent_rows import RecentRows, Rows
 from .stored_refs import StoredRefs
 
 if TYPE_CHECKING:
@@ -30,13 +32,7 @@ if TYPE_CHECKING:
     from .open_calls import OpenCalls
     from .subscriptions import KeySubscriptions
 
-_PAGE_BYTES = 4096
-_FLUSH_BYTES_MIN = knobs.tunes(256 << 10, tiny=1)
-"""The database writes about a page for each row, and each checkpoint writes all changed rows.
-They move once the checkpoints have written more than the move will (the ski-rental rule)."""
-_ENTRY_BYTES = 24
-_HOLES_PER_PAGE = 32
-"""The rows of one caller's unfinished calls are neighbours, unlike those of keys."""
+_ROWS_VERSION = 6
 _CHECKED_MAX = knobs.raises(1000)
 """The number of keys of a shard whose states an upgrade tries to load before it commits. If the new
 code cannot load the state of another key, the calls to that key raise the error."""
@@ -67,7 +63,7 @@ class ShardStore(StateStore):
     def __init__(
         self,
         instance_class: type,
-        rows: dict[bytes, bytes | None],
+        rows: Rows,
         live: dict[bytes, list[Any]],
         *,
         must_exist: bool,
@@ -77,7 +73,10 @@ class ShardStore(StateStore):
         info = execution.info
         self.instance_class = instance_class
         self.anchor = info.database
-        self._rows = rows
+        self._rows, self._recent = rows, RecentRows(rows)
+        self.logs_rows = False
+        """Whether the journal has the recent rows in ROWS records, and not in the Shard."""
+        self._has_rows_record = False
         self._thread = get_ident()
         self.before_write: Callable[[], None] = lambda: None
         self._database = StateDatabase(
@@ -91,10 +90,6 @@ class ShardStore(StateStore):
         self.executor: RunningShard | None = None
         self._stored_code = dict(self.scan(CODE))
         stored_code.provide(self._stored_code)
-        self._new: set[bytes] = set()
-        """Some rows that the database has never had, so that their deletion leaves no trace."""
-        self._checkpointed_bytes = 0
-        self._row_bytes = sum(len(each or b"") for each in rows.values())
         if self.anchor.key_count is None:
             self.anchor.key_count = sum(1 for _key in self.stored_keys())
         self._add_code()  # The next checkpoint drops the code of an earlier run.
@@ -107,33 +102,34 @@ class ShardStore(StateStore):
     # -- The steps of a StateStore ---------------------------------------------------------------
 
     def before_checkpoint(self) -> None:
+        self.logs_rows = version.in_use() >= _ROWS_VERSION
         if self.executor is not None:
             self.executor.open_calls.record_holes()
             self.refs.move_results()
+
+    def write_changes(self, journal: Journal, /, *, is_complete: bool) -> None:
+        is_complete |= not (self.logs_rows and self._has_rows_record)
+        rows = self._recent.take_for_checkpoint(is_complete=is_complete)
+        if self.logs_rows and (rows or is_complete):
+            journal.append(ROWS, packb((is_complete, rows)))
+        self.has_changes, self._has_rows_record = False, self.logs_rows
 
     def record(self) -> ShardRecord:
         return ShardRecord(self.anchor.version, self.anchor.key_count, self.anchor.timer_count)
 
     def after_checkpoint(self, sync: Callable[[], None], /) -> None:
-        """Move the changed rows to the database if that is cheaper than checkpointing them."""
-        self._checkpointed_bytes += self._row_bytes + _ENTRY_BYTES * len(self._rows)
-        if self._checkpointed_bytes < _FLUSH_BYTES_MIN:
+        """Move the recent rows to the database if that is due."""
+        if not self._recent.is_flush_due:
             return
         if get_ident() != self._thread:
             return  # The watchdog commits, and the running turn may be reading the rows.
-        pages = len(self._rows)
-        if self.executor and len(self.executor.open_calls.unfinished) > _HOLES_PER_PAGE**2:
-            holes = sum(row.startswith(HOLE) for row in self._rows)
-            pages -= holes - holes // _HOLES_PER_PAGE
-        if self._checkpointed_bytes < self._row_bytes + _PAGE_BYTES * pages:
-            return
         sync()
         self._add_code()
-        if not self._database.commit(self._rows, self._row_bytes):
+        if not self._database.commit(self._rows, self._recent.nbytes):
             return
         self._rows.clear()
-        self._new.clear()
-        self._row_bytes = self._checkpointed_bytes = 0
+        self._recent, self._has_rows_record = RecentRows(self._rows), False
+        self.has_changes = False
 
     def _add_code(self) -> None:
         for digest, data in stored_code.named_in(filter(None, self._rows.values())).items():
@@ -171,30 +167,24 @@ class ShardStore(StateStore):
     def put(self, row: bytes, value: bytes | None) -> None:
         """Write a row. None deletes it."""
         self.before_write()
-        self._row_bytes += len(value or b"") - len(self._rows.get(row) or b"")
-        self._rows[row] = value
-        if value is None and row in self._new:
-            self._new.remove(row)
-            del self._rows[row]
+        self._recent.put(row, value)
+        if row[:1] != HOLE:  # A hole matters only beside the call numbers of a checkpoint.
+            self.has_changes = True
 
     def add(self, row: bytes, value: bytes) -> None:
         """Write a row that does not exist."""
-        if row not in self._rows:
-            self._new.add(row)
-        self.put(row, value)
+        self.before_write()
+        self._recent.add(row, value)
+        if row[:1] != HOLE:
+            self.has_changes = True
 
     def scan(self, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows with a prefix in order, without it. No row may change meanwhile."""
-        rows, first = self._rows, prefix + start
-        recent = [
-            (k[len(prefix) :], v)
-            for k, v in rows.copy().items()  # The watchdog's commit may add rows.
-            if k.startswith(prefix) and k >= first and v is not None
-        ]
+        rows = self._rows
         older = (
             each for each in self._database.scan(prefix, start) if prefix + each[0] not in rows
         )
-        return iter(heapq.merge(sorted(recent), older))
+        return iter(heapq.merge(self._recent.scan(prefix, start), older))
 
     def stored_keys(self) -> Iterator[bytes]:
         for _digest, value in self.scan(LONG_STATE):

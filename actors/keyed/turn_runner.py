@@ -398,7 +398,7 @@ class TurnRunner:
             self._report_errors(turn)
             replies = []
         if effects is None:
-            self._commits.add(replies)
+            self._commits.add_turn(replies)
             return
         for target, number in effects.numbers:
             self._parts.outgoing.on_sent(target, number)

@@ -328,6 +328,8 @@ class Dispatcher:
             self.calls.reply_all(call, lost("an upgrade has overtaken the result"))
         elif is_local and recovery and recovery.has_expired(call):
             self.calls.reply_all(call, lost("its caller has not asked for the result in time"))
+        elif is_local and recovery and call.returns in (0, 1):
+            recovery.answer((client, number, lost(), True))  # The actor may have come to this node.
         for each, result in self._reply_cache.replies_for_duplicate(
             client, number, call.returns, lost=lost
         ):

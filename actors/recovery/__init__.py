@@ -24,6 +24,7 @@ Files (P = pure state machine, S = does I/O):
     output_checksums.py    S  the fingerprints of one attempt's calls and items
     passed_refs.py         S  compares the values of the references that attempts pass on
     checkpointer.py        S  writes checkpoints: the I/O layer of commits.py
+    last_checkpoint.py     P  recognizes calls that have changed nothing, and need no checkpoint
     rng_state.py           S  saves, loads and switches the global random generators
     recorded_clocks.py     S  routes the clocks and os.urandom() through the determinant log
     interactions.py        S  detects calls that replay cannot repeat

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from zray import errors
 from zray.journal import journal_reader
 from zray.journal.checkpoints import AttemptRecord, Checkpoint, Origin, Submission, TimerRecord
-from zray.protocol import knobs
+from zray.protocol import knobs, version
 from zray.protocol.ids import ObjectId
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.packing import packb
@@ -40,6 +40,7 @@ from ..methods.versions import ClassVersion
 from .commit_watchdog import CommitWatchdog
 from .durability import abort_actor
 from .fencing import FencingToken
+from .last_checkpoint import READS_VERSION, SMALL_STATE_BYTES, LastCheckpoint, Outputs, identity_of
 from .object_archive import Ref
 from .pending_refs import PendingSubmissions, arguments_of, rows_for_resume
 from .rng_state import RngChanges
@@ -60,7 +61,6 @@ _OVERHEAD_RATIO = 50
 """Checkpoints that bound the run time take at most 1/50 of the actor's time."""
 _GRAPH_S_MAX = knobs.tunes(60.0)
 """Those wait this long for a state without an autograd graph, which a replay would rebuild."""
-_SMALL_STATE_BYTES = 1 << 20
 _STALE_BYTES = knobs.tunes(64 << 10, tiny=2 << 10)
 _STALE_RATIO = 3
 """The start moves if the live records exceed this size, and this multiple of the preamble."""
@@ -83,7 +83,7 @@ class Checkpointer:
 
     def __init__(self, context: ExecutionContext, instance: Instance, parts: Components) -> None:
         self._runtime = runtime = context.runtime
-        self._instance = instance
+        self._instance, self._outbound = instance, context.outbound
         self._commits = parts.commits
         self._log = parts.log
         self._replies = parts.replies
@@ -109,6 +109,10 @@ class Checkpointer:
         self.failure = ""
         """The reason why the state could not be pickled, if that has happened."""
         self.rng = RngChanges()
+        self._unwritten_rng = b""
+        self._last: LastCheckpoint | None = None
+        # A shared actor may restart in its worker, whose late replies no caller could recognize.
+        self._has_reads = not (parts.log.is_replayed or context.shared)
         self._has_store_failed = False
         self._preamble_bytes: int | None = None
         """None until this incarnation has written a preamble."""
@@ -140,15 +144,62 @@ class Checkpointer:
             return False  # The last of the interrupted calls commits.
         if ahead := commits.take_calls_ahead():
             self._send_ahead(ahead)
-        started_at = _now()
-        self.write()  # This ends in commits.on_checkpoint(), which releases the replies.
-        commits.commit_s = _now() - started_at
+        started_at, encoded = _now(), self.encode()
+        if encoded is not None and self._is_redundant(encoded):
+            self._release_reads()
+        else:
+            self._write_required(encoded, started_at)  # This releases the replies.
+        sync_s = 0.0 if self._durability is None else self._durability.journal.sync_s
+        commits.commit_s = _now() - started_at + sync_s
         calls = commits.take_outbox()
         if self._output_commit is not None and (calls or has_output):
             self._output_commit.await_journal()
         if calls:
             self.send_calls(calls)
         return bool(calls or ahead)
+
+    def _is_redundant(self, encoded: EncodedState) -> bool:
+        """Return whether the dirty calls are reads."""
+        last, archive = self._last, self._log.archive
+        if (
+            last is None
+            or store_of(self._instance.value).has_changes
+            or last.state != identity_of(encoded)
+            or not self._commits.may_be_reads
+            or self._outgoing.attempts.earlier.is_changed
+            or (self._takes_snapshots and self._changed_rng())  # A shard's rows have its keys'.
+        ):
+            return False
+        self._deduplicator.table.write_update()
+        if last.outputs != self._outputs():
+            return False
+        timers, timer_refs = self._timers.records()
+        pending, refs = self._references([*encoded.refs, *timer_refs])
+        if refs and archive.collect(refs, archive.written):
+            return False
+        return (timers, pending, self._objects(refs)) == (last.timers, last.pending, last.objects)
+
+    def _outputs(self) -> Outputs:
+        tracker, code = self._log.interactions, (self._version, imported.changes)
+        return Outputs(self._log.journal.end, tracker.tasks.next_number, tracker.unreplayable, code)
+
+    def _objects(self, refs: list[Ref]) -> set[tuple[ObjectId, bool]]:
+        return {(ref.id, ref.key in self._runtime.results) for ref in refs}
+
+    def _changed_rng(self, *, always: bool = False) -> bytes:
+        """Return the state of the generators, or b"" if the journal has it."""
+        self._unwritten_rng = self.rng.dump(always=always) or self._unwritten_rng
+        return self._unwritten_rng
+
+    def _release_reads(self) -> None:
+        self._snapshot = None
+        self._outgoing.attempts.checkpoint(always=False)
+        self._log.pins.created.clear()
+        self._log.truncate()
+        self._log.interactions.reset()
+        self._commits.on_reads()
+        # If the next call killed the worker, an unsent reply would make its read run again.
+        self._outbound.flush()
 
     def _send_ahead(self, calls: list[HeldCall]) -> None:
         self.send_calls(calls)
@@ -170,7 +221,10 @@ class Checkpointer:
 
     def write(self) -> None:
         """Write a checkpoint on which the last call or __init__ depends."""
-        started_at, encoded = _now(), self.encode()
+        started_at = _now()
+        self._write_required(self.encode(), started_at)
+
+    def _write_required(self, encoded: EncodedState | None, started_at: float) -> None:
         if encoded is not None:
             self._write(encoded, started_at)
             return
@@ -245,7 +299,7 @@ class Checkpointer:
     def write_if_small(self) -> None:
         """Write a checkpoint after __init__ if that is cheap. A restart then skips __init__."""
         encoded = self.encode()
-        if encoded is not None and encoded.nbytes <= _SMALL_STATE_BYTES and not encoded.has_graph:
+        if encoded is not None and encoded.nbytes <= SMALL_STATE_BYTES and not encoded.has_graph:
             self._write(encoded, _now())
 
     def write_optional(self, *, may_postpone: bool = True) -> bool:
@@ -316,7 +370,7 @@ class Checkpointer:
     ) -> dict[ObjectId, list[Ref]]:
         """Append the records, and return the arguments of the unanswered calls among them."""
         log, journal, archive = self._log, self._log.journal, self._log.archive
-        table, is_large = self._deduplicator.table, encoded.nbytes > _SMALL_STATE_BYTES
+        table, is_large = self._deduplicator.table, encoded.nbytes > SMALL_STATE_BYTES
         pending, refs = self._references(state_refs)
         arguments = arguments_of(pending) if pending else {}
         live_bytes = journal.end - journal.start + encoded.nbytes
@@ -324,6 +378,7 @@ class Checkpointer:
         moves_start = preamble_bytes is None or live_bytes > max(
             _STALE_BYTES, _STALE_RATIO * preamble_bytes
         )
+        known = self._objects(refs)  # An outcome that arrives from now on may not be protected.
         objects = archive.collect(refs, set() if moves_start else archive.written) if refs else ()
         if moves_start and is_large and journal.needs_compaction:
             journal.begin_new_file(encoded.nbytes)
@@ -350,6 +405,8 @@ class Checkpointer:
         attempts = self._outgoing.attempts.checkpoint(always=moves_start)
         header = self._header(origin, pending, timers, attempts, is_complete=moves_start).header()
         self._snapshot = self._protected = None
+        self._unwritten_rng = b""
+        store_of(self._instance.value).write_changes(journal, is_complete=moves_start)
         if self._takes_snapshots and not pending and encoded.nbytes <= _SNAPSHOT_BYTES_MAX:
             self._protected = {ref.id for ref in refs}
         if is_large:
@@ -359,6 +416,9 @@ class Checkpointer:
         if moves_start:
             self._preamble_bytes = offset - begin
             journal.start_at(begin)
+        if self._has_reads and version.in_use() >= READS_VERSION:
+            state = identity_of(encoded)
+            self._last = LastCheckpoint(self._outputs(), state, timers, pending, known)
         return arguments
 
     def _header(
@@ -370,12 +430,11 @@ class Checkpointer:
         *,
         is_complete: bool,
     ) -> Checkpoint:
-        unwritten_rng = b"" if self._snapshot is None else self._snapshot.header.rng_state
         return Checkpoint(
             self._commits.completed,
             {**self._instance.mailbox.last_numbers},
             self._commits.unconfirmed,
-            self.rng.dump(always=is_complete) or unwritten_rng,
+            self._changed_rng(always=is_complete),
             self._log.interactions.has_interacted(),
             origin,
             pending,
@@ -407,13 +466,11 @@ class Checkpointer:
         return rows, refs
 
     def _origin(self, *, always: bool) -> Origin | None:
-        version = self._version
-        origin_key, previous = (version, imported.changes), self._origin_key
+        code = self._version
+        origin_key, previous = (code, imported.changes), self._origin_key
         self._origin_key = origin_key
         is_same = origin_key == previous and not always
-        return (
-            None if is_same else version.origin(self._deduplicator.identity, self._instance.actor)
-        )
+        return None if is_same else code.origin(self._deduplicator.identity, self._instance.actor)
 
     def encode(self) -> EncodedState | None:
         """Encode the state, with a shard's changed rows, or set `failure` and return None."""

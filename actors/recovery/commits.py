@@ -13,8 +13,12 @@ continues across incarnations. It commits in one of two ways:
 One checkpoint commits all calls since the last one (group commit), and may_wait_for() decides
 whether it waits for one more. If that call blocks, commit_watchdog.py commits without it.
 
-A reply stays *unconfirmed* until it has left the process. Each checkpoint has those replies, so
-that a caller which asks again after a crash gets the same ones.
+If that checkpoint would equal the last one (last_checkpoint.py), its calls are *reads*. Their
+replies leave without it, behind those of the earlier calls. A crash makes a read run again only if
+its caller lacks the reply, and if no checkpoint has followed it.
+
+A reply stays *unconfirmed* until it has left the process. Each checkpoint has those replies, also
+those of reads, so that a caller which asks again after a crash gets the same ones.
 
 This state machine has no clock and no file. The journal's cells (zray/journal/cells.py) are shared
 memory that outlives the worker, and no other code of a worker writes them. JournaledExecutor and
@@ -44,6 +48,7 @@ from zray.journal.cells import (
     SENT,
 )
 from zray.protocol import knobs
+from zray.protocol.ids import TASK_NUMBER_MAX
 
 if TYPE_CHECKING:
     from zray.journal.checkpoints import Reply
@@ -54,13 +59,12 @@ BATCH_MAX = knobs.tunes(DIGESTS_MAX, tiny=2)
 """The most calls of a single actor that share a record or a checkpoint. Each needs a cell in the
 ring of checksums."""
 _QUICK_S = 0.0002
-"""A commit may wait for a method whose recent runs have all been this quick."""
+"""A commit may wait for a method if one of its last two runs has been this quick. One slow run
+says little, because the kernel may have preempted it."""
 _DELAY_S = 0.01
 """The time for which such methods may delay a commit."""
-_PEAK_DECAY = 0.9
-"""Without decay, one slow run of a method would disable group commit for it permanently."""
 _METHODS_MAX = knobs.rebuilds(256, tiny=1)
-"""The number of methods whose peak durations are remembered. A forgotten one is measured again."""
+"""The number of methods whose durations are remembered. A forgotten one is measured again."""
 
 
 class Progress(Protocol):
@@ -102,6 +106,8 @@ class Commits:
         self.running = self.completed = self.checkpointed = 0
         """The last call that has started, that has finished, and that a checkpoint has."""
         self.is_dirty = False
+        self._has_effects = False
+        """Whether the dirty calls need a checkpoint even if the state is the same."""
         self.withheld: list[Reply] = []
         self.unconfirmed: list[Reply] = []
         self._outbox: list[HeldCall] = []
@@ -110,10 +116,11 @@ class Commits:
         self._digests = array("I")
         """The checksums of the results that no record has yet."""
         self.commit_s = -inf
-        """The duration of the last commit, which the I/O layer measures. The first commit waits for
-        no call, because it ends the recovery, which only the actor's own thread may do."""
+        """The duration of the last commit with its sync, from the I/O layer. The first one waits
+        for no call, because it ends the recovery, which only the actor's own thread may do."""
         self._delayed_s = 0.0
-        self._peak_s: dict[MethodField, float] = {}
+        self._runs_s: dict[MethodField, tuple[float, float]] = {}
+        """The durations of each method's last two runs."""
         running = journal.cells[RUNNING]
         self.crash = Crash(
             running & NUMBER_MASK,
@@ -182,11 +189,16 @@ class Commits:
 
     def add(self, replies: Sequence[Reply] = (), calls: Iterable[HeldCall] = ()) -> None:
         """Count a change of the shard's rows, and withhold what depends on it."""
+        self.add_turn(replies)
+        self._has_effects = True
+        self._outbox += calls
+
+    def add_turn(self, replies: Sequence[Reply]) -> None:
+        """Do as add() does for a turn that has sent nothing, and so may be a read."""
         self.running = self.completed = self.completed + 1
         self.is_dirty = True
         self.unconfirmed += replies
         self.withheld += replies
-        self._outbox += calls
 
     def add_awaited(self, calls: Sequence[HeldCall]) -> None:
         """Do as add() does for the calls that an unfinished turn waits for."""
@@ -204,18 +216,18 @@ class Commits:
 
     def record_run(self, method: MethodField, took_s: float) -> None:
         self._delayed_s += took_s
-        peak_s = self._peak_s.get(method, 0.0) * _PEAK_DECAY
-        if not peak_s and len(self._peak_s) > _METHODS_MAX:  # Each call may have a name of its own.
+        runs_s = self._runs_s.get(method)
+        if runs_s is None and len(self._runs_s) > _METHODS_MAX:  # Each call may have its own name.
             knobs.reached("_METHODS_MAX")
-            self._peak_s.clear()
-        self._peak_s[method] = took_s if took_s > peak_s else peak_s
+            self._runs_s.clear()
+        self._runs_s[method] = took_s, runs_s[0] if runs_s else inf
 
     def record_delay(self, took_s: float) -> None:
         self._delayed_s += took_s
 
     def may_wait_for(self, method: MethodField) -> bool:
         """Return whether a run of this method may share the checkpoint of the dirty calls."""
-        is_quick = self._peak_s.get(method, 1.0) < _QUICK_S + self.commit_s
+        is_quick = min(self._runs_s.get(method, (inf,))) < _QUICK_S + self.commit_s
         return is_quick and self._delayed_s < _DELAY_S + 2 * self.commit_s
 
     # -- Checkpoints -------------------------------------------------------------------------------
@@ -230,6 +242,18 @@ class Commits:
         if ahead:
             self._outbox = [each for each in self._outbox if each.route.is_journaled]
         return ahead
+
+    @property
+    def may_be_reads(self) -> bool:
+        """Whether the dirty calls could run again. Several results must all come from one run."""
+        return not self._has_effects and all(each[1] <= TASK_NUMBER_MAX for each in self.withheld)
+
+    def on_reads(self) -> None:
+        """Release the dirty calls, because the last checkpoint has the state that they leave."""
+        self.checkpointed = self.completed
+        del self._digests[:]
+        self._journal.cells[RUNNING] = 0
+        self._release()
 
     def on_checkpoint(self) -> None:
         """Commit all finished calls, because the journal has a checkpoint with them."""
@@ -248,7 +272,10 @@ class Commits:
         cells = self._journal.cells
         cells[DONE] = self.completed
         cells[RUNNING] = self.running
-        self.is_dirty = False
+        self._release()
+
+    def _release(self) -> None:
+        self.is_dirty = self._has_effects = False
         self._delayed_s = 0.0
         withheld, self.withheld = self.withheld, []
         self.answer(withheld)

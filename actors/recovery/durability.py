@@ -57,6 +57,7 @@ class Durability:
                 context.load_failed(error)
             raise
         self.journal.on_full = self._on_full
+        self.journal.syncs_running = instance.spec.recovery != "state"
         hooks, variables = context.runtime.hooks, context.runtime.job.env_vars
         gate = hooks.before_send
         self._gate = hooks.before_send = gate if isinstance(gate, SyncGate) else SyncGate()

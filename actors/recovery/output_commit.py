@@ -8,6 +8,10 @@
   flight at a time, and its acknowledgement covers all calls that had finished by then. The node
   chooses the replica (brokers/journals/journal_replication.py).
 
+A read adds nothing to the journal, but another copy of the actor may have replaced this one. Its
+reply therefore waits for a *probe*: the replica confirms, after the read, that it still follows
+this node. That is Raft's ReadIndex, and it costs no write on either node.
+
 A backup also holds all messages at the SyncGate for a moment, and all RPCs at Hooks.before_rpcs
 (brokers/journals/backup_cut.py).
 
@@ -21,7 +25,7 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
 from weakref import WeakValueDictionary
 
 from zray.client.core_worker import CoreWorker
@@ -81,7 +85,16 @@ class _AckRouter(WeakValueDictionary[ActorId, "OutputCommit"]):
         if commit is not None and ack.damage:
             restart_from_copies(f"actor {ack.actor.hex()}", ack.damage)
         if commit is not None:  # Otherwise the actor has ended.
-            commit.on_ack(ack.calls, ack.started, ack.request)
+            commit.on_ack(ack.calls, ack.started, ack.request, ack.probe)
+
+
+class _Waiting(NamedTuple):
+    """The replies of one commit, with the numbers that the replica must reach."""
+
+    call: int
+    request_id: int
+    probe: int
+    replies: Sequence[Reply]
 
 
 class OutputCommit:
@@ -92,8 +105,7 @@ class OutputCommit:
         self._actor = instance.actor
         self._commits = commits
         self._send, commits.send = commits.send, self._withhold
-        self.waiting: deque[tuple[int, int, Reply]] = deque()
-        """Each reply, with the sequence number and the request id that the replica must reach."""
+        self.waiting: deque[_Waiting] = deque()
         self._superseded: deque[tuple[int, object]] = deque()
         """The last committed call and the references of each keep_for_replica()."""
         self._is_in_flight = False
@@ -109,11 +121,19 @@ class OutputCommit:
         """The last request that listed objects, and the last whose objects are replicated. The ids
         start at the host's uptime in nanoseconds. They therefore exceed those of any earlier
         incarnation, whose acknowledgements may still arrive."""
+        self._probe = uptime_ns
+        self._last_call = -1
+        """The last committed call that an output has waited for."""
+        self._blocked_count = 0
+        """The number of threads in _await()."""
         self._progress = threading.Condition()
         handlers = runtime.connection.control_handlers
         router = handlers.setdefault(messages.JournalAck, _AckRouter())
         assert isinstance(router, _AckRouter)
         router[instance.actor] = self
+
+    def count_replies(self) -> int:
+        return sum(len(each.replies) for each in self.waiting.copy())
 
     def require_objects(self, objects: Iterable[ObjectId]) -> None:
         """Withhold all later replies until these objects are replicated."""
@@ -131,14 +151,19 @@ class OutputCommit:
         if objects:
             self._unrequested.clear()
             self._request_id += 1
-        self.waiting += [(self._commits.completed, self._request_id, each) for each in replies]
+        self._last_call = committed = self._commits.committed
+        probe = 0
+        if committed < self._commits.completed:
+            self._probe = probe = self._probe + 1
+        self.waiting.append(_Waiting(committed, self._request_id, probe, [*replies]))
         if objects or not self._is_in_flight:
             self._request(objects)
 
     def _request(self, objects: list[ObjectId] | None = None) -> None:
         self._is_in_flight = True
+        has_grown = bool(self._blocked_count) or self._last_call != self.replicated_commit
         self._runtime.sender.notify(
-            messages.Journaled(self._actor, self._request_id, objects or [])
+            messages.Journaled(self._actor, self._request_id, objects or [], self._probe, has_grown)
         )
 
     def await_started(self, call: int) -> None:
@@ -154,12 +179,14 @@ class OutputCommit:
     def _await(self, is_replicated: Callable[[], bool]) -> None:
         connection = self._runtime.connection
         with self._progress:
-            while not is_replicated():
-                if connection.node_died is not None:
-                    return
-                if not self._is_in_flight:
-                    self._request()
-                self._progress.wait(_POLL_S)
+            self._blocked_count += 1
+            try:
+                while not is_replicated() and connection.node_died is None:
+                    if not self._is_in_flight:
+                        self._request()
+                    self._progress.wait(_POLL_S)
+            finally:
+                self._blocked_count -= 1
 
     def await_replicas(self, objects: list[ObjectId]) -> None:
         """Block until these objects are stored on two nodes."""
@@ -169,18 +196,18 @@ class OutputCommit:
             while self._acknowledged < request_id and self._runtime.connection.node_died is None:
                 self._progress.wait(_POLL_S)
 
-    def on_ack(self, done: int, started: int, acknowledged: int) -> None:
+    def on_ack(self, done: int, started: int, acknowledged: int, probed: int = 0) -> None:
         """Handle JOURNAL_ACK, and release the replies that it covers (I/O thread)."""
         self._acknowledged = max(self._acknowledged, acknowledged)
         while self._superseded and self._superseded[0][0] < done:
             self._superseded.popleft()
         waiting = self.waiting
         while waiting:
-            call, request_id, reply = waiting[0]
-            if call > done or request_id > self._acknowledged:
+            call, request_id, probe, replies = waiting[0]
+            if call > done or request_id > self._acknowledged or probe > probed:
                 break
+            self._send(replies)  # First, so that ReplyLog.trim() counts them at any moment.
             waiting.popleft()
-            self._send((reply,))
         self._is_in_flight = False
         with self._progress:
             self._replicated_start, self.replicated_commit = started & NUMBER_MASK, done

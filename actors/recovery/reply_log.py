@@ -94,7 +94,7 @@ class ReplyLog:
             return
         # A reply passes these stages in this order, so none is missed if another thread moves it.
         unsent = len(commits.withheld)
-        unsent += len(self._output_commit.waiting) if self._output_commit else 0
+        unsent += self._output_commit.count_replies() if self._output_commit else 0
         if self._is_replayed:
             # A replay reproduces the replies after some call, so it needs a time without any.
             if not (unsent or self.recovered) and self._context.has_sent_all:

@@ -51,7 +51,7 @@ from .components import Components
 from .pending_refs import arguments_of, resumed_rows
 from .replay.hook_runner import HookRunner
 from .replay.replayer import Replayer, call_of
-from .state_store import store_of
+from .state_store import restore_rows, store_of
 
 if TYPE_CHECKING:
     from .migrator import Migrator
@@ -363,6 +363,7 @@ class Restorer:
         held.clear()  # The state has its own references now.
         if self._migrator is not None:
             self._migrator.convert_state()
+        restore_rows(instance.value, contents.rows)
         self._hook.run()
         self._selection.check_state(store_of(instance.value))
         rng_state.load_rng_state(contents.rng_state)

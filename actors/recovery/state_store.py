@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from zray.journal.checkpoints import ShardRecord
+from zray.journal.journal import Journal
 
 
 class StateStore:
@@ -13,8 +15,14 @@ class StateStore:
     This class serves an actor whose attributes are its whole state. ShardStore overrides it.
     """
 
+    has_changes = False
+    """Whether the state outside the instance's attributes has changed since the last checkpoint."""
+
     def before_checkpoint(self) -> None:
         """Bring the instance's attributes up to date, because they are about to be pickled."""
+
+    def write_changes(self, _journal: Journal, /, *, is_complete: bool) -> None:
+        """Append the state outside those attributes. The checkpoint that follows commits it."""
 
     def record(self) -> ShardRecord:
         """Return what the checkpoint must say about the state outside those attributes."""
@@ -35,6 +43,14 @@ class HasStore:
     """The base of an actor class whose __zray_start__ opens a StateStore of its own."""
 
     store: StateStore
+    _rows: Any
+    """None in a checkpoint whose rows are in ROWS records."""
+
+
+def restore_rows(value: object, rows: Mapping[bytes, bytes | None]) -> None:
+    """Complete an instance that has just been loaded from a checkpoint."""
+    if isinstance(value, HasStore) and value._rows is None:
+        value._rows = {**rows}
 
 
 _INSTANCE_STORE = StateStore()

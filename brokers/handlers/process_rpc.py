@@ -87,7 +87,9 @@ def _journaled(node: Node, caller: Process, rpc: messages.Journaled) -> None:
     if node.cluster is not None:  # A standalone node replicates no journals.
         if rpc.objects:
             node.objects.replication.request(rpc.actor, rpc.request, rpc.objects)
-        node.cluster.journals.on_journaled(caller.process_id, rpc.actor)
+        node.cluster.journals.on_journaled(
+            caller.process_id, rpc.actor, rpc.probe, has_grown=rpc.has_grown
+        )
 
 
 # -- code ------------------------------------------------------------------------------------------

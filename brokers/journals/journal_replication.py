@@ -7,7 +7,8 @@ actor runs on its owner node. Replication also starts at the owner node's reques
 
 One part of a journal is in flight at a time, and whatever is appended meanwhile goes with the next
 part. A part that the receiver cannot write to disk is sent again. The parts of a shard include its
-key database (zray/journal/journal_copy.py).
+key database (zray/journal/journal_copy.py). For a read, the worker needs only a *probe*: any commit
+that is sent after its request, or an empty part. The replica refuses both from an old primary.
 
 The replica of a durable journal is synced before it is acknowledged. The owner node also delays an
 acknowledgement until the journal catalog lists the nodes that have the part
@@ -109,6 +110,14 @@ class _Replica(Struct):
     """The reason why the replica node lacks the last part."""
     failed_reads: int = 0
     """The failures to read the journal since the replica's last commit."""
+    probe: int = 0
+    sent_probe: int = 0
+    confirmed_probe: int = 0
+    """The worker's last probe, the last before the latest part, and the last that is answered."""
+    is_requested: bool = False
+    """Whether the worker has asked for an acknowledgement since the latest part."""
+    is_probing: bool = False
+    """Whether the latest part is an empty one."""
 
 
 class JournalReplication:
@@ -181,11 +190,14 @@ class JournalReplication:
         done, _begun = self._replicas[actor].progress if actor in self._replicas else (0, 0)
         return done
 
-    def on_journaled(self, worker: ProcessId, actor: ActorId) -> None:
+    def on_journaled(
+        self, worker: ProcessId, actor: ActorId, probe: int = 0, *, has_grown: bool = True
+    ) -> None:
         """Handle JOURNALED: replicate the new part of a journal."""
         if (replica := self._replicas.get(actor)) is None:
             replica = self._replicas[actor] = _Replica(self._new_cursor(actor))
-        replica.worker, replica.is_dirty = worker, True
+        replica.worker, replica.probe, replica.is_requested = worker, probe, True
+        replica.is_dirty |= has_grown
         self._send_next_part(actor, replica)
 
     async def repair(self, actor: ActorId) -> str:
@@ -206,25 +218,33 @@ class JournalReplication:
             replica.node = replica_node
             replica.cursor.rewind()
             replica.in_flight, replica.is_dirty, replica.is_complete = None, True, False
-        if replica.in_flight or not replica.is_dirty or replica_node == b"":
+        if (
+            replica.in_flight
+            or not (replica.is_dirty or replica.is_requested)
+            or replica_node == b""
+        ):
             return
+        replica.sent_probe = replica.probe
+        replica.is_probing = replica.is_complete and not replica.is_dirty
         path = journal_path(self._directory, actor)
         try:
             if replica_node is None:
-                progress, replica.is_dirty = read_progress(path), False
-                self._commit(actor, replica, [self._node_id], *progress)
+                progress = read_progress(path)
+                replica.is_dirty = replica.is_requested = False
+                self._commit(actor, replica, [self._node_id], progress)
                 self._cluster.actor_failover.on_journal_replicated(
                     actor, self._node_id
                 )  # The actor needs no second copy.
                 return
-            part = replica.cursor.read()
+            part = replica.cursor.empty_part() if replica.is_probing else replica.cursor.read()
         except (OSError, DamagedFileError) as error:
             self._on_read_failed(actor, replica, error)
             return
         # If the node is unreachable, tick() retries.
         if self._send(replica_node, peer_messages.JournalPart, actor, part):
             # The journal may have grown while a commit has waited for its pages.
-            replica.in_flight, replica.is_dirty = part, not part.page or bool(part.change)
+            replica.is_dirty = not (part.page or replica.is_probing) or bool(part.change)
+            replica.in_flight, replica.is_requested = part, False
 
     def _on_read_failed(self, actor: ActorId, replica: _Replica, error: Exception) -> None:
         """The replica keeps its last commit. If tick() fails too, the worker must restart."""
@@ -245,12 +265,21 @@ class JournalReplication:
         return owner_node == b"" or actor in self._node.restart_pins.remote_ended
 
     def _commit(
-        self, actor: ActorId, replica: _Replica, nodes: list[NodeId], done: int, begun: int
+        self,
+        actor: ActorId,
+        replica: _Replica,
+        nodes: list[NodeId],
+        progress: tuple[int, int] | None,
     ) -> None:
         """Release the replies that these nodes have, once the catalog lists no other node."""
+        probe = replica.sent_probe
 
         def release() -> None:
-            if self._replicas.get(actor) is replica and (done or begun or nodes == [self._node_id]):
+            done, begun = progress or replica.progress
+            replica.confirmed_probe = probe
+            if self._replicas.get(actor) is replica and (
+                done or begun or probe or nodes == [self._node_id]
+            ):
                 self._release_replies(actor, replica, done, begun)
 
         self._node.revival.when_recorded(actor, nodes, release)
@@ -259,7 +288,10 @@ class JournalReplication:
         replica.progress = done, begun
         if replica.worker:
             self._node.sender.notify(
-                replica.worker, messages.JournalAck(actor, done, begun, replica.request)
+                replica.worker,
+                messages.JournalAck(
+                    actor, done, begun, replica.request, "", replica.confirmed_probe
+                ),
             )
 
     def objects_replicated(self, actor: ActorId, request: int) -> None:
@@ -283,7 +315,9 @@ class JournalReplication:
     def why_held(self, worker: ProcessId) -> str:
         """Return why the replies of a worker's actors are held back, or "" if they are not."""
         for replica in self._replicas.values():
-            if replica.worker == worker and (replica.is_dirty or replica.in_flight):
+            if replica.worker == worker and (
+                replica.is_dirty or replica.is_requested or replica.in_flight
+            ):
                 replica_name = f"node {replica.node.hex()}" if replica.node else "another node"
                 why = f", which can't write it: {replica.error}" if replica.error else ""
                 return f"its replies wait until {replica_name} has a copy of its journal{why}"
@@ -292,7 +326,7 @@ class JournalReplication:
     def _send(
         self, node: NodeId, kind: type[peer_messages.JournalData], actor: ActorId, part: JournalPart
     ) -> bool:
-        if not part.page:
+        if part.data and not part.page:
             knobs.reached("_PART_BYTES")
         place = (part.file, part.is_first, part.begin)
         message = kind(actor, *place, part.done, part.started, int(part.change), part.numbers)
@@ -308,7 +342,10 @@ class JournalReplication:
         part = replica.in_flight
         if part is None or ack != _ack_of(actor, part):
             return  # Replication has started over since that part.
-        replica.cursor.advance(part)
+        if replica.is_probing:
+            self._commit(actor, replica, [self._node_id, replica_node], None)
+        else:
+            replica.cursor.advance(part)
         replica.in_flight, replica.error = None, ""
         if part.page and not replica.is_complete:
             replica.is_complete = True
@@ -317,7 +354,7 @@ class JournalReplication:
                 self._node.objects.replication.replicate(self.objects_of(actor))
         if part.page:
             replica.failed_reads = 0
-            self._commit(actor, replica, [self._node_id, replica_node], ack.done, ack.started)
+            self._commit(actor, replica, [self._node_id, replica_node], (ack.done, ack.started))
         self._send_next_part(actor, replica)
 
     def on_refused(self, peer: NodeId, message: peer_messages.JournalRefused) -> None:

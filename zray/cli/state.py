@@ -100,6 +100,7 @@ def _describe(actor: StoredActor) -> ActorRow:
     finished = contents.calls[: max(0, cells[DONE] - checkpoint.completed)]
     row.calls, row.calls_after_checkpoint = checkpoint.completed + len(finished), len(finished)
     row.state_bytes, row.keys = len(contents.state), checkpoint.shard.key_count
+    row.state_bytes += sum(len(key) + len(value or b"") for key, value in contents.rows.items())
     row.code_version, row.key_timers = _code_version(contents), checkpoint.shard.timer_count
     timers = pending_timers(checkpoint, finished)
     row.timers = [{"due": each.due, "period_s": each.period_s} for each in timers]

@@ -27,6 +27,7 @@ import struct
 import threading
 import zlib
 from collections.abc import Callable, Iterator
+from time import monotonic
 from typing import NamedTuple, Protocol
 
 from .cells import DIGESTS, DIGESTS_MAX, DONE, END, FILE_ID, RUNNING, START
@@ -131,6 +132,10 @@ class DurableJournal(Journal):
     """
 
     magic = DURABLE_MAGIC
+    sync_s = 0.0
+    """The duration of the last sync."""
+    syncs_running = True
+    """Whether a change of the RUNNING cell alone needs a sync. Only a replay depends on it."""
 
     def __init__(
         self,
@@ -176,7 +181,8 @@ class DurableJournal(Journal):
                 raise self._failure
             if self._descriptor >= 0 and self._previous is None:
                 cells = self.cells
-                if self._synced != (cells[END], cells[DONE], cells[RUNNING]):
+                running = cells[RUNNING] if self.syncs_running else self._synced[2]
+                if self._synced != (cells[END], cells[DONE], running):
                     self._seal()
                     self._report_commit()
 
@@ -195,12 +201,14 @@ class DurableJournal(Journal):
         self._sequence += 1
         slot, at = _slot(self._sequence, snapshot), _SLOTS[self._sequence % 2]
         page[at : at + len(slot)] = slot
+        started_at = monotonic()
         try:
             os.fdatasync(self._descriptor)
         except OSError as error:
             # Linux marks the unwritten pages as clean, so the page cache no longer shows the disk.
             page[_BOOT_BYTES], self._failure = bytes(16), error
             raise
+        self.sync_s = monotonic() - started_at
         cells = memoryview(snapshot).cast("Q")
         self._synced = cells[END], cells[DONE], cells[RUNNING]
         self.cells[_SYNCED], self.cells[_SYNCED_COMMIT] = cells[END], self._sequence

@@ -100,6 +100,10 @@ class CopyCursor:
             self.rewind()
             raise
 
+    def empty_part(self) -> JournalPart:
+        """Return a part that changes nothing in the copy. advance() must not follow it."""
+        return JournalPart(self._file, False, self._end, b"", b"", 0, 0)
+
     def advance(self, part: JournalPart) -> None:
         """Record that the copy has the part that read() has returned last."""
         pages = self._pages

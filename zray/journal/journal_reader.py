@@ -68,6 +68,9 @@ FENCING = 40
 SUBSCRIPTIONS = 41
 """[whether it replaces the earlier records, rows of SubscriptionChange], from cluster version 6
 (actors/recovery/subscriptions.py)."""
+ROWS = 42
+"""[whether it replaces the earlier records, {key: value or nil}]: the changed rows of a shard, from
+cluster version 6 (actors/keyed/shard_store.py). They count only once a CHECKPOINT follows."""
 
 _RETIRED = 10
 """A kind that nothing writes any more, and that no reader needs."""
@@ -171,6 +174,8 @@ class JournalContents:
         self._checkpointed_attempts: Sequence[AttemptRecord] = ()
         self.fencing: Fencing | None = None
         self.subscriptions: list[SubscriptionChange] = []
+        self.rows: dict[bytes, bytes | None] = {}
+        self._uncommitted_rows: Sequence[Any] = ()
         self.dedup_records: list[tuple[int, Any]] = []
         self.code: dict[bytes, bytes] = {}
         self.objects: dict[ObjectId, bytes | memoryview] = {}
@@ -224,6 +229,11 @@ class JournalContents:
 
     def _read_checkpoint(self, checkpoint: Checkpoint, state: bytes | memoryview) -> None:
         self.checkpoint, self.state = checkpoint, state
+        if self._uncommitted_rows:
+            (is_snapshot, rows), self._uncommitted_rows = self._uncommitted_rows, ()
+            if is_snapshot:
+                self.rows = {}
+            self.rows.update(rows)
         self.rng_state = checkpoint.rng_state or self.rng_state
         if checkpoint.origin is not None:
             self.origin = checkpoint.origin
@@ -286,6 +296,9 @@ class JournalContents:
             self.subscriptions = []
         self.subscriptions += (SubscriptionChange(*row) for row in rows)
 
+    def _read_rows(self, fields: list[Any]) -> None:
+        self._uncommitted_rows = fields
+
     def _read_code(self, fields: list[bytes]) -> None:
         digest, data = fields
         self.code[digest] = data
@@ -307,6 +320,7 @@ class JournalContents:
         ANSWERED: _read_answered,
         FENCING: _read_fencing,
         SUBSCRIPTIONS: _read_subscriptions,
+        ROWS: _read_rows,
         CODE: _read_code,
         ABORTED: _read_aborted,
         ATTEMPT: _read_attempt,

@@ -878,13 +878,16 @@ class Journaled(Rpc, tag=69):
     """An actor's journal has grown.
 
     The node replicates it to the owner node, or from there to the successor, and also replicates
-    these objects to a second node. The reply is JOURNAL_ACK.
+    these objects to a second node. The reply is JOURNAL_ACK. If the journal has not grown, the
+    replica only confirms that it still follows this node.
     """
 
     sender = "worker"
     actor: ActorId
     request: Count
     objects: list[ObjectId]
+    probe: Count = 0
+    has_grown: bool = True
 
 
 class FindGone(Rpc, tag=226):
@@ -1347,7 +1350,8 @@ class JournalAck(Control, tag=95):
     """A second node has the actor's journal, and the objects that JOURNALED named.
 
     calls and started count the finished and the started calls in that copy. If damage is not empty,
-    it says why the node cannot read the journal, and the message acknowledges nothing.
+    it says why the node cannot read the journal, and the message acknowledges nothing. probe is
+    that of the last JOURNALED after which the replica has followed this node.
     """
 
     receiver = "worker"
@@ -1356,6 +1360,7 @@ class JournalAck(Control, tag=95):
     started: int
     request: int
     damage: str = ""
+    probe: int = 0
 
 
 class IncarnationsEnded(Control, tag=94):

@@ -9,7 +9,7 @@ things differ from an ordinary pickle:
 - Arrays and tensors keep their views and gradients (aliasing.py).
 
 Format 2 is the tag b"S2", the lengths of the memory table's pickle and of the state's pickle as two
-little-endian u64, those two pickles, and the table's regions. A state of plain attributes is the
+little-endian u64, those two pickles, and the table's regions. A state of built-in types is the
 state's pickle alone. Format 1 has the same layout, with functions by value and absolute namespaces.
 """
 
@@ -39,7 +39,6 @@ from . import (
     sentinels,
     stored_names,
 )
-from .blob import PLAIN
 from .definitions import reduce_singleton
 from .reducers import by_value_pickler, custom_reducers, dump_by_value, install_tensor_reducer
 from .snapshots import is_by_reference
@@ -95,6 +94,35 @@ class _NewInstance(NamedTuple):
         return _new_instance, self.arguments
 
 
+_BUILT_IN_HEAD = b"\x80\x05(c" + __name__.encode() + b"\n_new_instance\n)R"
+_BUILT_IN_TAIL = b"]]t."
+"""These opcodes turn the pickle of a state into that of (_NewInstance(()), state, [], []). Pickling
+and finding that function would take longer than a small state does."""
+
+
+class _NotBuiltInError(Exception):
+    """A state has a value that needs a reducer."""
+
+
+class _BuiltInPickler(pickle.Pickler):
+    """pickle calls the override for any value but the built-in scalars and containers."""
+
+    def reducer_override(self, _value: Any) -> Any:
+        raise _NotBuiltInError
+
+
+def _dump_built_in(state: Any) -> bytes | None:
+    file = io.BytesIO()
+    file.write(_BUILT_IN_HEAD)
+    try:
+        _BuiltInPickler(file, 5).dump(state)
+    except (_NotBuiltInError, RecursionError):
+        return None
+    file.seek(-len(pickle.STOP), io.SEEK_END)
+    file.write(_BUILT_IN_TAIL)
+    return file.getvalue()
+
+
 class StateCodec:
     """Encodes and decodes the instances of one class.
 
@@ -105,6 +133,8 @@ class StateCodec:
     def __init__(self, cls: type, table: bindings.Bindings | None = None) -> None:
         self.cls, self.table = cls, table or bindings.Bindings(cls)
         self.names = stored_names.StoredNames(self.table, is_migrating=hasattr(cls, "__setstate__"))
+        self._needed_reducers = False
+        """Whether the last state did. That decides which pickler runs first, but not the bytes."""
 
     def encode(self, value: Any, transient: Transient | None = None) -> EncodedState:
         """Encode the state of an instance, without its transient attributes.
@@ -139,36 +169,44 @@ class StateCodec:
         try:
             reduced = value.__reduce_ex__(5)
             if type(reduced) is not tuple or reduced[0] is not _NEW:
-                return self._dump((value,), None, refs)  # The class has a custom reduction.
+                return self._dump((value,), None, refs)[0]  # The class has a custom reduction.
             _make, (_cls, *arguments), *contents = reduced
             state, items, pairs = (*contents, None, None, None)[:3]
             if transient:
                 state = _without(state, transient)
-            content = (_NewInstance((*arguments,)), state, [*(items or ())], [*(pairs or ())])
-            is_plain = type(state) is dict and PLAIN.issuperset(map(type, state.values()))
-            if is_plain and not (arguments or items or pairs):
-                data = pickle.dumps(content, 5)  # Some actors checkpoint on every call.
-                return EncodedState([data], len(data), (*refs,))
-            return self._dump(content, value, refs)
+            may_be_built_in = not (arguments or items or pairs)
+            data = _dump_built_in(state) if may_be_built_in and not self._needed_reducers else None
+            if data is None:
+                content = (_NewInstance((*arguments,)), state, [*(items or ())], [*(pairs or ())])
+                encoded, self._needed_reducers = self._dump(content, value, refs)
+                if self._needed_reducers or not (
+                    may_be_built_in and (data := _dump_built_in(state))
+                ):
+                    return encoded
+            return EncodedState([data], len(data), (*refs,))
         except Exception as error:  # From pickle, or from the user's __getstate__.
             raise SerializationError(f"{type(error).__name__}: {error}") from error
         finally:
             contained_refs.stop(refs)
 
-    def _dump(self, content: Any, instance: Any, refs: list[Any]) -> EncodedState:
+    def _dump(self, content: Any, instance: Any, refs: list[Any]) -> tuple[EncodedState, bool]:
+        """Return an encoded value, and whether it has more than built-in types."""
         install_tensor_reducer()
         file, table = io.BytesIO(), aliasing.MemoryTable()
-        _pickler()(file, self, instance, table, refs).dump(content)
+        pickler = _pickler()(file, self, instance, table, refs)
+        pickler.dump(content)
         description, regions = table.finish()
         head, body = pickle.dumps(description, 5), file.getvalue()
         parts = [_HEADER.pack(_TAG, len(head), len(body)) + head, body, *regions]
-        return EncodedState(parts, sum(map(len, parts)), (*refs,), table.has_graph)
+        return EncodedState(
+            parts, sum(map(len, parts)), (*refs,), table.has_graph
+        ), pickler.has_reduced
 
     def dumps(self, value: Any, instance: Any = None) -> EncodedState:
         """Encode any value, or raise SerializationError. `instance` is left out of it."""
         refs = contained_refs.start()
         try:
-            return self._dump(value, instance, refs)
+            return self._dump(value, instance, refs)[0]
         except Exception as error:
             if instance is not None:  # The search for the member at fault is slow.
                 raise SerializationError(str(error)) from error
@@ -191,6 +229,11 @@ class StateCodec:
         Raises:
             SerializationError: the state names something that the code no longer defines.
         """
+        if encoded[: len(_BUILT_IN_HEAD)] == _BUILT_IN_HEAD:
+            cls: Any = self.cls
+            body = memoryview(encoded)[len(_BUILT_IN_HEAD) : -len(_BUILT_IN_TAIL)]
+            state = pickle.loads(b"".join((body, pickle.STOP)))
+            return build_instance((cls.__new__(cls), state, (), ()))
         tag = bytes(encoded[:2])
         if tag not in (_TAG, _TAG_1):
             return build_instance(self._load(encoded))
@@ -229,6 +272,8 @@ def _pickler() -> Any:
     base: Any = by_value_pickler()
 
     class StatePickler(base):  # type: ignore[misc]
+        has_reduced = False
+
         def __init__(
             self,
             file: io.BytesIO,
@@ -254,8 +299,9 @@ def _pickler() -> Any:
 
         def reducer_override(self, value: Any) -> Any:
             kind = type(value)
-            if kind is FunctionType and value in _LOADERS:
+            if kind is _NewInstance or (kind is FunctionType and value in _LOADERS):
                 return NotImplemented
+            self.has_reduced = True
             if kind is self.array_type:
                 return self.table.reduce_array(value)
             if self.torch is not None and issubclass(kind, self.torch.Tensor):

@@ -52,7 +52,7 @@ from zray.protocol.limits import (
     CALLS_MAX,
     INLINE_BYTES_MAX,
 )
-from zray.protocol.method_names import group_of, is_pinned, key_of
+from zray.protocol.method_names import group_of, idempotency_bytes_of, is_pinned, key_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import NOTHING_LOST, MethodCall
 
@@ -95,6 +95,8 @@ class ActorSubmitter:
         """Returns the outcome of such a call after its shard has ended."""
         self.cancelled: dict[int, bytes] = {}
         """The errors of calls that are being cancelled at a worker, used if that worker dies."""
+        self.superseded: dict[ProcessId, set[int]] = {}
+        """For former workers of journaled actors, the calls whose replies no longer count."""
         self._inheriting: set[ActorId] = set()
         """The actors whose outgoing calls may have inherited deadlines."""
         self.congested: set[ProcessId] = set()
@@ -518,7 +520,9 @@ class ActorSubmitter:
             self.outbox.connect(process, endpoint)
             if is_same_incarnation:  # Its node was unreachable, so calls may have been lost.
                 self._resend(route, self._in_flight(route))
-            route.process = process
+            if route.is_journaled and route.last_process not in (b"", process):
+                self._supersede(route, process)
+            route.process = route.last_process = process
             is_local = process[:NODE_PREFIX_BYTES] == self.references.node[:NODE_PREFIX_BYTES]
             route.batch_size = route.batch_size_min = (
                 CALL_BATCH_SIZE if is_local else REMOTE_CALL_BATCH_SIZE
@@ -526,6 +530,25 @@ class ActorSubmitter:
             self._update_unlocated(route)
             if route.outgoing:
                 self.dirty[actor] = route
+
+    def _supersede(self, route: ActorRoute, successor: ProcessId) -> None:
+        """Leave the calls that may have been reads to the next worker of a journaled actor.
+
+        No journal has such a call, so it runs again. A withdrawal that the former worker has
+        refused may then succeed, while that refusal is still on its way here.
+        """
+        numbers = {
+            number
+            for number, call in route.pending.items()
+            if call.returns in (0, 1) and not idempotency_bytes_of(call.method)
+        }
+        self.superseded.setdefault(route.last_process, set()).update(numbers)
+        self.superseded.get(successor, set()).difference_update(numbers)
+        self.superseded = {
+            worker: pending
+            for worker, each in self.superseded.items()
+            if (pending := self.by_number.keys() & each)
+        }
 
     def calls_crashed(
         self, route: ActorRoute, numbers: list[int], error: bytes, *, may_retry: bool

@@ -146,6 +146,7 @@ class ActorRoute:
         "key_calls",
         "last_dead_incarnation",
         "last_interrupted",
+        "last_process",
         "max_pending_calls",
         "name",
         "outgoing",
@@ -199,6 +200,8 @@ class ActorRoute:
         their failure is no unhandled error."""
         self.state = PENDING
         self.process: ProcessId | None = None
+        self.last_process = b""
+        """The latest `process`, which stays after its death."""
         self.incarnation = -1
         self.last_dead_incarnation = -1
         """The last incarnation known to be dead. An ACTOR_STATE about it may still arrive."""

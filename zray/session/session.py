@@ -431,6 +431,13 @@ class Session:
     def _on_replies(self, sender: bytes, payloads: list[bytes], message: messages.Replies) -> None:
         numbers = message.numbers
         batches, outcomes = self.tasks.batches, payloads or message.outcomes
+        if stale := self.actors.superseded.get(sender):
+            stale = self.actors.by_number.keys() & stale.intersection(numbers)
+            outcomes = [
+                x for number, x in zip(numbers, outcomes, strict=True) if number not in stale
+            ]
+            if not (numbers := [number for number in numbers if number not in stale]):
+                return
         if not sender.startswith(self._node_prefix) and _has_large(outcomes, message.special):
             for number, result in zip(numbers, outcomes, strict=True):
                 self._record_remote_result(sender, number, result)

@@ -1,0 +1,54 @@
+"""Recognizes a checkpoint that would add only call numbers and replies to the last one.
+
+Its calls have changed nothing, so they are answered without a write (commits.py). The decision uses
+the bytes of the state and the actor's outputs. It never uses a method's name or its earlier runs.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import NamedTuple
+
+from xxhash import xxh3_128
+
+from zray.journal.checkpoints import Submission, TimerRecord
+from zray.protocol.ids import ObjectId
+from zray.serialization.instance_state import EncodedState
+
+READS_VERSION = 6
+"""From this cluster version, callers ignore a worker's late reply to a call that they have sent to
+its successor (zray/session/actor_submitter.py). An unwritten call may have another result there."""
+SMALL_STATE_BYTES = 1 << 20
+_SEED = int.from_bytes(os.urandom(8))
+
+
+class Outputs(NamedTuple):
+    """Counters of what an actor has done outside its state."""
+
+    journal_end: int
+    next_number: int
+    """Each task, call, object and timer takes a number."""
+    unreplayable: int
+    code: tuple[object, ...]
+
+
+class LastCheckpoint(NamedTuple):
+    """The part of a checkpoint that a call can change."""
+
+    outputs: Outputs
+    state: bytes | int
+    """The result of identity_of()."""
+    timers: list[TimerRecord]
+    pending: list[Submission]
+    objects: set[tuple[ObjectId, bool]]
+    """The objects that a restart needs, each with whether it has an outcome."""
+
+
+def identity_of(encoded: EncodedState) -> bytes | int:
+    """Return the bytes of a state. A copy of a large one would double its memory, so hash that."""
+    if encoded.nbytes <= SMALL_STATE_BYTES:
+        return b"".join(encoded.parts)
+    digest = xxh3_128(seed=_SEED)
+    for part in encoded.parts:
+        digest.update(part)
+    return digest.intdigest()
