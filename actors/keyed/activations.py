@@ -9,6 +9,7 @@ is pending, a row marks its key, and every new incarnation of the shard activate
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -16,9 +17,10 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import knobs, version
+from zray.serialization.blob import PLAIN
 from zray.serialization.instance_state import EncodedState
 from zray.serialization.routing_keys import unpack_key
-from zray.serialization.start_hook import run_start_hook
+from zray.serialization.start_hook import Transient, run_start_hook
 
 from ..methods.consumers import Work
 from ..methods.dispatcher import Dispatcher
@@ -34,11 +36,13 @@ from .turn import REACTIVATE, ActiveKey, Turn
 if TYPE_CHECKING:
     from .stored_refs import Ref
 
-_ACTIVE_MAX = knobs.rebuilds(2048, tiny=2)
-"""The number of keys in a shard's memory. The least recently used idle key leaves, and its next
-call loads it from its row."""
-_ACTIVE_BYTES_MAX = knobs.rebuilds(32 << 20, tiny=256)
-"""The same limit for the size of their stored states."""
+_ACTIVE_BYTES_MAX = knobs.rebuilds(32 << 20, tiny=5 << 10)
+"""The memory for a shard's idle keys. A key counts with its stored state plus 2 KiB, or with at
+least 16 KiB if it has transient objects, __getstate__ or __ray_shutdown__. The least recently used
+key leaves, and its next call loads it from its row."""
+_KEY_BYTES = 2 << 10
+_RESOURCE_BYTES = 14 << 10
+"""A transient object has no known size, and may hold a descriptor or a connection."""
 _EVICTION_STEPS = knobs.tunes(4)
 """The keys that one activation tries to evict."""
 
@@ -69,18 +73,19 @@ class Activations:
         if key is not None:
             self.keys.move_to_end(packed)
             return key
-        self.evict()
+        if self._is_full():
+            self.evict()
         key = self.keys[packed] = self._new_key(packed)
         return key
 
+    def _is_full(self) -> bool:
+        return self._nbytes + _KEY_BYTES * len(self.keys) > _ACTIVE_BYTES_MAX
+
     def evict(self) -> None:
         for _ in range(min(_EVICTION_STEPS, len(self.keys) - 1)):
-            if len(self.keys) < _ACTIVE_MAX and self._nbytes <= _ACTIVE_BYTES_MAX:
+            if not self._is_full():
                 return
-            if len(self.keys) >= _ACTIVE_MAX:
-                knobs.reached("_ACTIVE_MAX")
-            else:
-                knobs.reached("_ACTIVE_BYTES_MAX")
+            knobs.reached("_ACTIVE_BYTES_MAX")
             key = next(iter(self.keys.values()))
             if key.is_busy or self._has_background_work(key):
                 self.keys.move_to_end(key.packed)
@@ -93,6 +98,8 @@ class Activations:
     def _has_background_work(self, key: ActiveKey) -> bool:
         """Return whether an idle key has work that its next activation would not start again."""
         tasks = key.activation and key.activation.tasks
+        if not (tasks or key.hook_timers):
+            return False
         has_task = any(each.is_of_call for each in tasks.values()) if tasks else False
         has_timer = any(each in self._session.timers for each in key.hook_timers)
         return has_task or has_timer or bool(self.unfinished_tasks(key, with_open_ended=True))
@@ -141,9 +148,13 @@ class Activations:
         finally:
             turn.is_journaled, live = True, self._session.timers
             numbers = range(first, self._session.tasks.next_number)
-            key.hook_timers += [
-                n for n in numbers if (each := live.get(n)) and each.owner is key.info
-            ]
+            if numbers:
+                key.hook_timers += [
+                    n for n in numbers if (each := live.get(n)) and each.owner is key.info
+                ]
+        if _may_hold_resources(key.value, key.transient):
+            key.nbytes_min = _RESOURCE_BYTES
+            self._set_state(key, key.state)
         if row is not None:  # After the hook, whose seed would start the sequence again.
             self._random.load(turn)
         self.on_loaded(turn)
@@ -202,7 +213,7 @@ class Activations:
                 store.anchor.key_count = (store.anchor.key_count or 0) + 1
             store.put(key.slot, state_row(key.packed, state))
             self._set_state(key, state)
-            if self._nbytes > _ACTIVE_BYTES_MAX:
+            if self._is_full():
                 self.evict()
 
     def _save_references(self, key: ActiveKey, encoded: EncodedState) -> None:
@@ -220,8 +231,9 @@ class Activations:
             self._store.refs.store(key.slot, stored)
 
     def _set_state(self, key: ActiveKey, state: bytes | None) -> None:
-        self._nbytes += len(state or b"") - len(key.state or b"")
-        key.state = state
+        nbytes = 0 if state is None else max(len(state), key.nbytes_min)
+        self._nbytes += nbytes - key.nbytes
+        key.state, key.nbytes = state, nbytes
 
     def delete(self, key: ActiveKey) -> None:
         self._store.subscriptions.delete_all(key.packed)
@@ -257,3 +269,12 @@ class Activations:
         key.value, key.transient, key.stored, key.hook_timers = None, None, {}, []
         if key.timers:
             self._timers.unload(key)
+
+
+def _may_hold_resources(value: Any, transient: Transient) -> bool:
+    for name in (*transient.substitutes, *transient.replaced):
+        each = getattr(value, name, None)  # None may become a client later.
+        if each is None or type(each) not in PLAIN or sys.getsizeof(each) > _KEY_BYTES:
+            return True
+    cls = type(value)
+    return hasattr(value, "__ray_shutdown__") or cls.__getstate__ is not object.__getstate__

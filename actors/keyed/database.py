@@ -86,6 +86,8 @@ class StateDatabase:
         self._path, self.anchor, self._is_durable = path, anchor, is_durable
         self.on_unusable: Callable[[str], None] | None = None
         """Called before an error that will recur for as long as the file stays open."""
+        self._has_kind: dict[bytes, bool] = {}
+        """Whether this generation has any row of a kind. An activation reads several rare ones."""
         is_verified, anchor.is_verified = anchor.is_verified, False
         try:
             if anchor.version is None:
@@ -130,6 +132,10 @@ class StateDatabase:
 
     def read(self, key: bytes) -> bytes | None:
         """Return the value of a row. The key starts with its kind."""
+        if (has_kind := self._has_kind.get(kind := key[:1])) is None:
+            has_kind = self._has_kind[kind] = kind in (STATE, LONG_STATE) or any(self.scan(kind))
+        if not has_kind:
+            return None
         try:
             self._verified_version()
             with self._environment.begin() as transaction:
@@ -161,6 +167,7 @@ class StateDatabase:
             with self._pages.locked(deferrable) as is_locked:
                 if not is_locked:
                     return False
+                self._has_kind.clear()
                 _commit(self._environment, rows)
             self.anchor.version = self._pages.version_after(version)
             self._last_change = self._pages.last_change()

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import pickle
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
+
+from zray.protocol import knobs
 
 from ..actor_call import ActorCall
 from ..methods.instance import Instance
-from ..methods.mailbox import CallId
+from ..methods.mailbox import CallId, Mailbox
 from .fibers import Fibers
 from .interleaving import Interleaving
 from .open_calls import OpenCalls
 from .turn import UNLOAD, ActiveKey, LocalCall, Turn
+
+_SPARES_MAX = knobs.tunes(128, tiny=1)
+"""The number of empty mailboxes that a shard keeps for the next calls."""
 
 
 class RunQueue:
@@ -33,6 +38,9 @@ class RunQueue:
         """The active keys, least recently used first."""
         self.turns: dict[Turn, None] = {}
         self.is_running = False
+        self.no_mailbox: Mailbox
+        """The empty mailbox of all idle keys. One of its own would double a small key's memory."""
+        self.spare_mailboxes: deque[Mailbox] = deque(maxlen=_SPARES_MAX)
         self.ready: OrderedDict[ActiveKey, None] = OrderedDict()
         """The keys that may be able to start a turn."""
         self.urgent: dict[ActiveKey, None] = {}
@@ -61,9 +69,14 @@ class RunQueue:
         """Let a key start its next turn."""
         turn.is_finished, key.turn, self._fibers.turn = True, None, None
         del self.turns[turn]
+        mailbox = key.mailbox
         with self._instance.lock:
-            key.mailbox.default.running.clear()
-        if key.local or key.mailbox.inbox:
+            mailbox.default.running.clear()
+            if not mailbox.inbox and mailbox is not self.no_mailbox:
+                mailbox.forget_all()  # The shard's own mailbox recognizes duplicates.
+                self.spare_mailboxes.append(mailbox)
+                key.mailbox = self.no_mailbox
+        if key.local or mailbox.inbox:
             self.make_ready(key)
             return
         if self.urgent:

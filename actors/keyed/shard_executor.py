@@ -46,6 +46,7 @@ from ..methods.mailbox import Mailbox, Reason, Skip
 from ..recovery import rng_state
 from ..recovery.attempts import call_id_of
 from ..recovery.commit_watchdog import CommitWatchdog
+from ..recovery.commits import BATCH_MAX
 from ..recovery.output_commit import restart_from_copies
 from ..recovery.recorded_clocks import monotonic as _now
 from ..recovery.recovery import Recovery
@@ -120,6 +121,7 @@ class ShardExecutor:
         self.methods = KeyMethods(
             instance, dispatcher.callers, store, fibers, timers, hooks, activations
         )
+        queue.no_mailbox = self._new_mailbox()
         self.runner = fibers.scheduler = TurnRunner(
             *of_turns, hooks, activations, self.methods, self.commit, self.notify_watches
         )
@@ -151,11 +153,15 @@ class ShardExecutor:
         hooks.check_wait, hooks.check_await = waits.check_wait, waits.check_await
         self.recovery.read_for_keys = self.hooks.observe
 
-    def _new_key(self, packed: bytes) -> ActiveKey:
+    def _new_mailbox(self) -> Mailbox:
         mailbox = Mailbox(self.dispatcher.callers, _SERIAL, is_serial=True)
         mailbox.policy_of = self.methods.mailbox.policy_of
         mailbox.is_repeat = self.instance.mailbox.is_repeat
-        return ActiveKey(packed, slot_of(packed), mailbox, self.methods.info.for_key(packed))
+        return mailbox
+
+    def _new_key(self, packed: bytes) -> ActiveKey:
+        info = self.methods.info.for_key(packed)
+        return ActiveKey(packed, slot_of(packed), self.queue.no_mailbox, info)
 
     def _new_attempts(self, turn: Turn) -> TurnAttempts:
         return TurnAttempts(self.context, self.methods, self.parts, self.hooks, turn)
@@ -359,7 +365,7 @@ class ShardExecutor:
         """Let the worker's other queued work, such as woken turns, share the commit."""
         if self.hub.loop is not None or self._postponed_at == self.commits.completed:
             return False  # The event loop has read all messages, or that work has run no turn.
-        self.context.read_arrived()
+        self.context.runtime.receiver.read_pending(BATCH_MAX)
         if has_work := bool(self.context.queue.items):
             self._postponed_at = self.commits.completed
             self.queue.run_soon()
@@ -368,7 +374,7 @@ class ShardExecutor:
     def commit(self, *, has_output: bool = False) -> None:
         """Commit the finished turns. With `has_output`, the running one sends something next."""
         self.watchdog.reclaim()
-        if not self.commits.is_dirty:
+        if not (self.commits.is_dirty or has_output):
             return
         self.parts.replies.trim()
         if self.parts.checkpointer.commit(has_output=has_output):
@@ -414,6 +420,9 @@ class ShardExecutor:
             if is_new and key is not None and not has_run:
                 if name == KILL_KEY:
                     self._kill(key, call)
+                if key.mailbox is self.queue.no_mailbox:
+                    spares = self.queue.spare_mailboxes
+                    key.mailbox = spares.pop() if spares else self._new_mailbox()
                 key.mailbox.inbox.append(call)
                 self.queue.ready[key] = None
                 if target.is_awaited or self.queue.interleaving.waits:

@@ -103,6 +103,7 @@ class ActiveKey:
     __slots__ = (
         *("hook_timers", "local", "mailbox", "packed", "info", "slot", "state", "stored"),
         *("activation", "last_awaited", "timers", "transient", "turn", "value"),
+        *("nbytes", "nbytes_min"),
     )
 
     def __init__(self, packed: bytes, slot: bytes, mailbox: Mailbox, info: ExecutionInfo) -> None:
@@ -119,6 +120,8 @@ class ActiveKey:
         """None until the instance is loaded and its __zray_start__ has returned."""
         self.state: bytes | None = None
         """The loaded instance as its row has it, or None for a new one."""
+        self.nbytes = self.nbytes_min = 0
+        """Its share of the shard's memory for states, and the least that it counts for."""
         self.stored: dict[bytes, Ref | KeyTimer] = {}
         """The object or timer of each reference in that state, by its pickled id."""
         self.timers: dict[bytes, KeyTimer] = {}
@@ -193,7 +196,7 @@ class Turn:
         self.was_active = key.transient is not None
         self.call = call
         self.local = local
-        self.target = call.target
+        self.target = call.decoded or call.target
         self.members = [*members_of(call)]
         self.call_id = call_id_of(call)
         self.running = Execution(call.client, call.number, "", key.info)

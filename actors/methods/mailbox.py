@@ -538,6 +538,11 @@ class Mailbox:
         for client in self._late.keys() & gone:
             del self._late[client]
 
+    def forget_all(self) -> None:
+        """Prepare an empty mailbox for another key."""
+        self.last_numbers.clear()
+        self._late.clear()
+
     def is_new(self, call: ActorCall) -> bool:
         return not self.has_admitted(call.client, call.number, is_late=call.oldest is not None)
 

@@ -18,6 +18,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterable
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from zray import errors
@@ -139,8 +140,10 @@ class Checkpointer:
             has_output: the caller will send something itself that depends on this commit.
         """
         self.watchdog.reclaim()
-        commits = self._commits
+        commits, replica = self._commits, self._output_commit
         if not commits.is_dirty or self._log.interrupted:
+            if has_output and replica is not None and replica.has_outputs:
+                replica.await_journal()  # The output must not overtake the calls that wait there.
             return False  # The last of the interrupted calls commits.
         if ahead := commits.take_calls_ahead():
             self._send_ahead(ahead)
@@ -152,10 +155,12 @@ class Checkpointer:
         sync_s = 0.0 if self._durability is None else self._durability.journal.sync_s
         commits.commit_s = _now() - started_at + sync_s
         calls = commits.take_outbox()
-        if self._output_commit is not None and (calls or has_output):
-            self._output_commit.await_journal()
-        if calls:
+        if calls and replica is None:
             self.send_calls(calls)
+        elif calls and replica is not None:
+            replica.after_commit(partial(self.send_calls, calls))
+        if has_output and replica is not None:
+            replica.await_journal()
         return bool(calls or ahead)
 
     def _is_redundant(self, encoded: EncodedState) -> bool:

@@ -32,7 +32,7 @@ class CommitWatchdog:
         self._context, self._runtime = context, context.runtime
         self._commits, self._commit = commits, commit
         self._lock = RLock()
-        self._is_lent = self._is_armed = False
+        self._is_lent = self._is_committing = self._is_armed = False
         self._checkpointed = 0
         """Commits.checkpointed at the start of the period."""
 
@@ -45,8 +45,9 @@ class CommitWatchdog:
 
     def reclaim(self) -> None:
         """End the loan, and wait for a commit that has begun."""
-        with self._lock:
-            self._is_lent = False
+        if self._is_lent or self._is_committing:
+            with self._lock:
+                self._is_lent = False
 
     def _arm(self) -> None:
         with self._runtime.lock:
@@ -75,5 +76,7 @@ class CommitWatchdog:
         """End the loan with a commit (any thread)."""
         with self._lock:
             if self._is_lent:
+                self._is_committing = True  # First, because reclaim() reads both without the lock.
                 self._is_lent = False
                 self._commit()
+                self._is_committing = False

@@ -277,7 +277,7 @@ class JournaledExecutor(PlainExecutor):
         return self._deduplicator.has_run(call)
 
     def is_idle(self, instance: Instance, /) -> bool:
-        awaits_replica = self._output_commit is not None and self._output_commit.waiting
+        awaits_replica = self._output_commit is not None and self._output_commit.has_outputs
         return super().is_idle(instance) and not (self._commits.withheld or awaits_replica)
 
     def quiesce(self, instance: Instance, _timeout_s: float, /) -> bool:

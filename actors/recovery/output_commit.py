@@ -4,9 +4,9 @@
   Calls commit to the mapped journal and go on, and one fdatasync() covers all that a flush sends.
 - The replica, with survives="node". OutputCommit lets a reply leave after another node has the
   journal up to its call, and every object that the reply or the journal names is stored on two
-  nodes. Outgoing calls and the items of a generator wait only for the journal. One request is in
-  flight at a time, and its acknowledgement covers all calls that had finished by then. The node
-  chooses the replica (brokers/journals/journal_replication.py).
+  nodes. Outgoing calls and the items of a generator wait only for the journal. The next calls run
+  meanwhile. One request is in flight at a time, and its acknowledgement covers all calls that had
+  finished by then. The node chooses the replica (brokers/journals/journal_replication.py).
 
 A read adds nothing to the journal, but another copy of the actor may have replaced this one. Its
 reply therefore waits for a *probe*: the replica confirms, after the read, that it still follows
@@ -106,6 +106,8 @@ class OutputCommit:
         self._commits = commits
         self._send, commits.send = commits.send, self._withhold
         self.waiting: deque[_Waiting] = deque()
+        self._outboxes: deque[tuple[int, Callable[[], None]]] = deque()
+        """The sequence number and the function of each after_commit()."""
         self._superseded: deque[tuple[int, object]] = deque()
         """The last committed call and the references of each keep_for_replica()."""
         self._is_in_flight = False
@@ -131,6 +133,17 @@ class OutputCommit:
         router = handlers.setdefault(messages.JournalAck, _AckRouter())
         assert isinstance(router, _AckRouter)
         router[instance.actor] = self
+
+    @property
+    def has_outputs(self) -> bool:
+        return bool(self.waiting or self._outboxes)
+
+    def after_commit(self, send_calls: Callable[[], None]) -> None:
+        """Call a function once the replica has the last commit."""
+        self._last_call = committed = self._commits.committed
+        self._outboxes.append((committed, send_calls))
+        if not self._is_in_flight:
+            self._request()
 
     def count_replies(self) -> int:
         return sum(len(each.replies) for each in self.waiting.copy())
@@ -201,6 +214,9 @@ class OutputCommit:
         self._acknowledged = max(self._acknowledged, acknowledged)
         while self._superseded and self._superseded[0][0] < done:
             self._superseded.popleft()
+        while self._outboxes and self._outboxes[0][0] <= done:
+            self._outboxes[0][1]()
+            self._outboxes.popleft()
         waiting = self.waiting
         while waiting:
             call, request_id, probe, replies = waiting[0]
@@ -213,6 +229,6 @@ class OutputCommit:
             self._replicated_start, self.replicated_commit = started & NUMBER_MASK, done
             self._replicated_mark = started & MARK_MASK
             self._progress.notify_all()
-        if waiting:
+        if self.has_outputs:
             self._request()
         self._runtime.sender.flush()

@@ -185,6 +185,7 @@ class Journal:
 
     def _open_cells(self) -> None:
         page = mmap.mmap(self._descriptor, PAGE_BYTES)
+        page.madvise(mmap.MADV_RANDOM)  # As in _map_window().
         if page[: len(_MAGIC)] != self.magic:
             raise DamagedJournalError(f"{self.path} is not a journal of this release")
         self.cells = memoryview(page).cast("Q")
@@ -197,6 +198,9 @@ class Journal:
         capacity = ((end - base + nbytes) // step + 1) * step
         os.posix_fallocate(self._descriptor, base, capacity)
         self._window = mmap.mmap(self._descriptor, capacity, offset=base)
+        if self.magic == DURABLE_MAGIC:
+            # Readahead would create large folios, and each sync writes a dirty folio whole.
+            self._window.madvise(mmap.MADV_RANDOM)
         self._base, self._capacity, self._end = base, capacity, end
 
     def _reserve(self, end: int, nbytes: int) -> None:

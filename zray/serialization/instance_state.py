@@ -24,8 +24,10 @@ import sys
 from collections.abc import Mapping
 from enum import Enum
 from functools import cache, partial
-from types import FunctionType, MethodType
+from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any, NamedTuple
+
+from msgspec import Struct
 
 from zray.errors import SerializationError
 
@@ -52,7 +54,7 @@ _NEW: Any = copyreg.__newobj__  # type: ignore[attr-defined]
 """The function with which pickle creates an instance without calling __init__."""
 
 
-class EncodedState(NamedTuple):
+class EncodedState(Struct, frozen=True):
     """A state that is ready to be written. Its parts may view the instance's own arrays."""
 
     parts: list[bytes | memoryview]
@@ -107,20 +109,36 @@ class _NotBuiltInError(Exception):
 class _BuiltInPickler(pickle.Pickler):
     """pickle calls the override for any value but the built-in scalars and containers."""
 
+    def __init__(self) -> None:
+        self.parts: list[bytes] = []
+        super().__init__(SimpleNamespace(write=self.parts.append), 5)
+
     def reducer_override(self, _value: Any) -> Any:
         raise _NotBuiltInError
 
 
+_idle_picklers: list[_BuiltInPickler] = []
+_REUSED_BYTES = 1024
+"""The memo of a pickler never shrinks, so one that has written more is slower than a new one."""
+
+
 def _dump_built_in(state: Any) -> bytes | None:
-    file = io.BytesIO()
-    file.write(_BUILT_IN_HEAD)
     try:
-        _BuiltInPickler(file, 5).dump(state)
+        pickler = _idle_picklers.pop()
+    except IndexError:
+        pickler = _BuiltInPickler()
+    try:
+        pickler.dump(state)
     except (_NotBuiltInError, RecursionError):
         return None
-    file.seek(-len(pickle.STOP), io.SEEK_END)
-    file.write(_BUILT_IN_TAIL)
-    return file.getvalue()
+    parts = pickler.parts
+    parts[-1] = parts[-1].removesuffix(pickle.STOP)
+    data = b"".join((_BUILT_IN_HEAD, *parts, _BUILT_IN_TAIL))
+    if len(data) < _REUSED_BYTES:
+        parts.clear()
+        pickler.clear_memo()
+        _idle_picklers.append(pickler)
+    return data
 
 
 class StateCodec:
@@ -170,14 +188,13 @@ class StateCodec:
             reduced = value.__reduce_ex__(5)
             if type(reduced) is not tuple or reduced[0] is not _NEW:
                 return self._dump((value,), None, refs)[0]  # The class has a custom reduction.
-            _make, (_cls, *arguments), *contents = reduced
-            state, items, pairs = (*contents, None, None, None)[:3]
+            arguments, (state, items, pairs) = reduced[1][1:], (reduced + (None,) * 3)[2:5]
             if transient:
                 state = _without(state, transient)
             may_be_built_in = not (arguments or items or pairs)
             data = _dump_built_in(state) if may_be_built_in and not self._needed_reducers else None
             if data is None:
-                content = (_NewInstance((*arguments,)), state, [*(items or ())], [*(pairs or ())])
+                content = (_NewInstance(arguments), state, [*(items or ())], [*(pairs or ())])
                 encoded, self._needed_reducers = self._dump(content, value, refs)
                 if self._needed_reducers or not (
                     may_be_built_in and (data := _dump_built_in(state))

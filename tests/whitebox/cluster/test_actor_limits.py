@@ -152,7 +152,6 @@ def opened(path):
     wait_until(lambda: os.path.exists(path))
 
 
-@pytest.mark.reaches("actors.keyed.activations._ACTIVE_MAX", 4)
 @pytest.mark.reaches("actors.keyed.activations._ACTIVE_BYTES_MAX", 10_000)
 @pytest.mark.reaches("actors.keyed.fibers._IDLE_MAX", 1)
 @pytest.mark.reaches("actors.recovery.commits._METHODS_MAX", 1)
