@@ -380,6 +380,8 @@ class ActorHandle:
     """The id for which the handle was last pickled, and its other fields."""
     _key: bytes | None = None
     """The packed key, if the actor is one of KeyedActors. The other fields are its shard's."""
+    _shard: ActorHandle | None = None
+    """The handle from which _of_key() has made this one."""
 
     def __init__(
         self,
@@ -458,7 +460,7 @@ class ActorHandle:
             _class_name=self._class_name,
             _specs=self._specs,
             _route=self._route,
-            _packed=self._packed,
+            _shard=self,
             _key=key,
         )
         return handle
@@ -474,16 +476,21 @@ class ActorHandle:
         return self if holder is None else holder._of_key(self._key)
 
     def _reduce(self) -> tuple[Any, ...]:
-        """Return the __reduce__ value. The description of the class is packed only once."""
+        """Return the __reduce__ value."""
+        # The row of a durable route changes only with its id, so a shard packs it for all keys.
+        shard = self._shard if self._route.durable and self._key is not None else None
+        fields = (self if shard is None else shard)._packed_fields()
+        return restore_packed, fields if self._key is None else (*fields, self._key)
+
+    def _packed_fields(self) -> tuple[bytes, bytes]:
+        """Return the id and the description of the class, which is packed once for each id."""
         route = self._route
         if self._packed is None or self._packed[0] != route.actor:
             parts: tuple[Any, ...] = (self._class_name, self._specs, route.max_pending_calls)
             if route.data_only or route.is_journaled or route.name or not route.has_order:
                 parts = (*parts, *route.row())
             self._packed = route.actor, packb(parts)
-        if self._key is not None:
-            return restore_packed, (*self._packed, self._key)
-        return restore_packed, self._packed
+        return self._packed
 
     def __copy__(self) -> ActorHandle:
         return self
@@ -575,7 +582,9 @@ def restore_packed(actor: bytes, packed: bytes, key: bytes | None = None) -> Act
     class_name, specs, route_fields = _unpack_class_fields(packed)
     route = runtime.actors.route_to(actor, *route_fields)
     handle = ActorHandle(runtime, restore(actor), class_name, specs, route)
-    return handle if key is None else handle._of_key(key)
+    if key is not None:
+        vars(handle)["_key"] = key
+    return handle
 
 
 @functools.lru_cache(maxsize=knobs.memoized(256))
