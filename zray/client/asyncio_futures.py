@@ -1,6 +1,7 @@
 """The asyncio futures behind `await ref`.
 
-The reader thread wakes the loop once for all outcomes that have arrived since the last wakeup.
+The reader thread wakes the loop once for all outcomes that have arrived since the last wakeup. The
+next calls of the coroutines that resume together leave in one message for each actor.
 """
 
 from __future__ import annotations
@@ -88,9 +89,13 @@ class _LoopState:
         """Resolve the queued waiters on the loop. Later arrivals wait for its next iteration."""
         self._is_scheduled = False  # Clear this first, so that a later arrival schedules a call.
         ready = self._ready
+        sender = ready[0].ref.client.sender if len(ready) > 1 else None
         try:
             for _ in range(len(ready)):
                 ready.popleft().settle()
+            # Each resumed coroutine may submit a call. The loop runs uncork() after the last one.
+            if sender is not None and sender.cork():
+                self.loop.call_soon(sender.uncork)
         finally:
             if ready:
                 self._is_scheduled = True

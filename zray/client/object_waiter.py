@@ -160,7 +160,8 @@ class ObjectWaiter:
         if self._hooks.reader_loop is None or not self._hooks.reader_loop.sends_soon():
             is_worker = self._connection.role == "worker"
             if is_worker or any(self._sender.unsent):
-                if send_soon is None or is_first or is_worker:
+                is_alone = is_first and not self._sender.is_corked
+                if send_soon is None or is_alone or is_worker:
                     self._sender.flush()
                 else:
                     send_soon(self._sender)

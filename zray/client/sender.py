@@ -57,6 +57,9 @@ class Sender:
         self._released_at = 0.0
         self.is_synchronous = False
         """A thread has waited for a single result, so it will probably wait for the next too."""
+        self.is_corked = False
+        """Submissions wait for uncork(), as with TCP_CORK. If the event loop blocks or stops before
+        that, the flush timer sends them. Every flush clears this flag."""
         self.forwarded: list[bytes | BufferChain] = []
         """The FORWARD messages of the current flush, for remote processes, and the reports after
         them."""
@@ -82,6 +85,7 @@ class Sender:
 
     def flush(self) -> None:
         """Send everything that is queued, and wake the I/O thread if it must read the replies."""
+        self.is_corked = False
         if self.dropped_maps or self.dropped_generators:
             self._close_dropped()
         session = self._session
@@ -114,6 +118,16 @@ class Sender:
         if self.has_submissions and not self._connection.closed:
             self.flush()
 
+    def cork(self) -> bool:
+        """Hold the next submissions until uncork(). Return whether that call is needed."""
+        # A worker flushes at each await, or its own event loop does.
+        self.is_corked = is_corked = self._connection.role != "worker"
+        return is_corked
+
+    def uncork(self) -> None:
+        self.is_corked = False
+        self.flush_submissions()
+
     def flush_soon(self) -> None:
         """Leave the flush to the timer, so that a loop of submissions shares its messages."""
         self._timers.arm()
@@ -129,7 +143,7 @@ class Sender:
             self.flush()
             timers.sent_full_batch = True
         elif not timers.armed:
-            if timers.was_quiet():
+            if timers.was_quiet() and not self.is_corked:
                 self.flush()
             else:
                 timers.arm()

@@ -45,6 +45,9 @@ class Client(AllParts):
 
     def notify_resumed(self) -> None: ...
 
+    def cork(self) -> bool:
+        return False
+
     def flush_submissions(self) -> None:
         self.flushes += 1
 
