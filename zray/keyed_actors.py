@@ -16,6 +16,7 @@ from zray.actor.kill import kill_actor
 from zray.client import global_state
 from zray.compat.moved_modules import forward
 from zray.options.table import ActorOptions
+from zray.protocol import knobs
 from zray.protocol.ids import owner_of
 from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX
 from zray.protocol.specs import is_anonymous
@@ -32,6 +33,8 @@ _CLASS_OPTIONS = (
     "runtime_env",
 )
 """The options of @zray.remote that mean for a key what they mean for a single actor."""
+_CACHED_HANDLES_MAX = knobs.tunes(4096, tiny=2)
+"""A new handle and its method take a quarter of a caller's time for a call to a key."""
 _log = logging.getLogger("zray")
 forward(__name__, "zray.compat.legacy_handles", "KeyedHandle", "KeyedMethod")
 
@@ -93,6 +96,8 @@ class KeyedActors:
             )
         others = [shard.options(name=f"{name}/{each}").remote(shards) for each in range(1, shards)]
         self._shards: list[ActorHandle] = [first, *others]
+        self._handles: dict[bytes, ActorHandle] = {}
+        """A cache of handles by packed key. The program gets only aliases of them."""
         for ref in [*map(_ask_count, others)]:
             wait_for_shard(ref)
         self._warn_of_other_code(cls)
@@ -128,8 +133,11 @@ class KeyedActors:
     def _ask_interleave(self) -> Any:
         return wait_for_shard(_ask(self._shards[0], "interleave_option"))
 
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "_handles"}
+
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self._name, self._shards = state["_name"], state["_shards"]
+        self._name, self._shards, self._handles = state["_name"], state["_shards"], {}
         if "_methods" in state:
             from zray.compat.legacy_handles import add_methods
 
@@ -140,8 +148,18 @@ class KeyedActors:
         return self._handle_of(pack_key(key))
 
     def _handle_of(self, packed: bytes) -> ActorHandle:
-        # The choice of the shard is part of the stored format.
-        return self._shards[hash_key(packed) % len(self._shards)]._of_key(packed)
+        handles = self._handles
+        handle = handles.get(packed)
+        # An upgrade gives the shard's handle other methods.
+        if handle is None or handle._shard is None or handle._specs is not handle._shard._specs:
+            # The choice of the shard is part of the stored format.
+            handle = self._shards[hash_key(packed) % len(self._shards)]._of_key(packed)
+            if handle._runtime.hooks.recorder is not None:
+                return handle  # Each key of a shard may have its own copy of this object.
+            if len(handles) >= _CACHED_HANDLES_MAX:
+                handles.clear()
+            handles[packed] = handle
+        return handle._alias()
 
     def keys(self) -> list[Key]:
         """Return the keys that have an instance, in no particular order."""
@@ -170,7 +188,7 @@ class KeyedActors:
         from zray.actor.upgrade import apply_upgrade, prepare_upgrade
         from zray.actors.keyed.shard import shard_class
 
-        self._shards = [each._renewed() for each in self._shards]
+        self._shards, self._handles = [each._renewed() for each in self._shards], {}
         interleave = self._ask_interleave() if self._interleave is None else self._interleave
         new_class = shard_class(_plain_class(cls), interleave)
         spec, _captured = prepare_upgrade(self._shards[0], new_class, drain_timeout_s)
@@ -210,7 +228,7 @@ def find_keyed(
     if first is None or SHARD_CODE not in first._specs:
         return None
     found = KeyedActors.__new__(KeyedActors)
-    found._name, found._shards = name, [first]
+    found._name, found._shards, found._handles = name, [first], {}
     for index in range(1, counts.get(first._actor_id) or wait_for_shard(_ask_count(first))):
         if (shard := named_handle(f"{name}/{index}", namespace)) is None:
             return None

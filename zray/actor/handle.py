@@ -444,6 +444,8 @@ class ActorHandle:
                 f"setting {name!r} on a handle would not reach the actor: add a method to"
                 f" {self._user_class_name} that sets it"
             )
+        if self._key is not None:  # Copy on write: see _alias().
+            super().__setattr__("__dict__", {**vars(self)})
         super().__setattr__(name, value)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -463,6 +465,12 @@ class ActorHandle:
             _shard=self,
             _key=key,
         )
+        return handle
+
+    def _alias(self) -> ActorHandle:
+        """Return another handle of this key. Both share their attributes and cached methods."""
+        handle = object.__new__(ActorHandle)
+        object.__setattr__(handle, "__dict__", self.__dict__)
         return handle
 
     def _system_method(self, name: str) -> ActorMethod:
