@@ -72,7 +72,7 @@ def measure(bench: Bench) -> list[Curve]:
         actor: Any = Same.options(name="bench").remote()
         zray.get(actor.same.remote(0))
         with (
-            _gateway(bench) as (endpoint, pid),
+            started_gateway(bench.address, "bench") as (endpoint, pid),
             limits.router("tcp://127.0.0.1:*") as (raw_endpoint, raw_pid),
             limits.proxy("tcp://127.0.0.1:*", bench.folder) as (proxy_endpoint, proxy_pid),
             Client(program, endpoint) as ours,
@@ -92,12 +92,13 @@ def _built(folder: Path) -> Path:
 
 
 @contextlib.contextmanager
-def _gateway(bench: Bench) -> Iterator[tuple[str, int]]:
-    """Start a gateway to the actor, and yield its endpoint and pid."""
+def started_gateway(directory: str, *names: str) -> Iterator[tuple[str, int]]:
+    """Start a gateway to the named actors, and yield its endpoint and pid."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         endpoint = f"tcp://127.0.0.1:{probe.getsockname()[1]}"
+    exports = [f"--export={name}" for name in names]
     process = subprocess.Popen(
-        [COMMAND, "gateway", "--dir", bench.address, "--bind", endpoint, "--export", "bench"],
+        [COMMAND, "gateway", "--dir", directory, "--bind", endpoint, *exports],
         stdout=subprocess.DEVNULL,
     )
     try:

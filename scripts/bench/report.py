@@ -34,7 +34,7 @@ SUBJECTS = (
         "Failures and recovery",
         (
             *("recovery", "journals", "durable", "many_journals", "lineage_log", "detection"),
-            "coming_and_going",
+            *("coming_and_going", "beside_postgres"),
         ),
     ),
     Subject(
@@ -49,7 +49,10 @@ SUBJECTS = (
     Subject(
         "integration",
         "Services and libraries",
-        ("embedding", "gateway", "dashboard", "libraries", "collectives", "beside_gloo"),
+        (
+            *("embedding", "gateway", "dashboard", "libraries", "collectives", "beside_gloo"),
+            "concurrent_clients",
+        ),
     ),
     Subject("ray", "Beside Ray", ("beside_ray", "bulk", "efficiency")),
     Subject("applications", "PyTorch applications", ("applications",)),

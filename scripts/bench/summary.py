@@ -19,6 +19,8 @@ _BULK_ROWS = (
     ("the same, neither encrypts (`encrypt_objects=false`), ms", "zray, plain", "Ray"),
 )
 """The label of each of the README's rows about a large array, and its two columns in bulk.py."""
+_POSTGRES = "beside_postgres"
+_POSTGRES_LABEL = "durable writes of 32 clients to 1,000 keys or rows, per s"
 _WHO_ENCRYPTS = "In the other rows with several nodes, zray encrypts and Ray does not."
 
 
@@ -571,6 +573,20 @@ def headlines(results: Sequence[Result]) -> str:
     rows.append([label, *map(shown, (ours, theirs, theirs / ours))])
     table = _markdown(curve.columns, [":--", "--:", "--:", "--:"], rows)
     return f"{table}\n\n{_WHO_ENCRYPTS} {curve.note}"
+
+
+def with_postgres_row(readme: str, results: Sequence[Result]) -> str:
+    """Return the README with a new last row in its table, if the results include PostgreSQL."""
+    rates = [each.curves[0] for each in results if each.name == _POSTGRES and each.curves]
+    rows = [row for curve in rates for row in curve.rows if row["request"] == "write one of 1,000"]
+    if not rows or "PostgreSQL" not in rows[0]:
+        return readme
+    ours, theirs, ratio = (shown(rows[0][name]) for name in ("zray", "PostgreSQL", "ratio"))
+    numbers = readme.partition(BEGIN)[2].partition(END)[0].strip()
+    lines = [line for line in numbers.splitlines() if _POSTGRES_LABEL not in line]
+    last = max(at for at, line in enumerate(lines) if line.startswith("|"))
+    lines.insert(last + 1, f"| {_POSTGRES_LABEL} | {ours} | PostgreSQL: {theirs} | {ratio} |")
+    return rewritten(readme, "\n".join(lines))
 
 
 def _with_ray(benchmark: str, results: Sequence[Result]) -> Curve:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from scripts.bench import applications, report, run, scaling, summary, variations
+from scripts.bench import applications, postgres_server, report, run, scaling, summary, variations
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve, Result
 from tests.house.sources import ROOT
@@ -91,6 +91,24 @@ def test_the_readme_needs_the_figures_of_ray():
     assert "(Ray with TLS), ms | 1,074 | 2,147 | 2.00 |" in table
     assert "| a call, µs | 80.0 | 400 | 5.00 |" in table.splitlines()
     assert "over the ideal | 1.25 | 2.50 | 2.00 |" in table
+
+
+def test_the_row_beside_postgres_ends_the_table_and_replaces_an_earlier_one():
+    def results(**cells: float) -> list[Result]:
+        return [answer("beside_postgres", "", {"request": "write one of 1,000", **cells})]
+
+    page = f"{summary.BEGIN}\n| Ray |\n\nnote\n{summary.END}\n| other table |\n"
+    for rate in (200, 300):
+        page = summary.with_postgres_row(page, results(zray=rate, PostgreSQL=100, ratio=rate / 100))
+    assert page.count("PostgreSQL") == 1
+    assert "| 300 | PostgreSQL: 100 | 3.00 |\n\nnote" in page
+    assert summary.with_postgres_row(page, results(zray=400)) == page
+
+
+def test_a_missing_postgres_server_is_named_with_advice(monkeypatch, tmp_path):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(postgres_server, "_DEBIAN", tmp_path)
+    assert "apt-get install postgresql" in postgres_server.what_is_missing()
 
 
 def test_an_update_replaces_one_section_or_appends_it():
