@@ -5,15 +5,17 @@ for each id as a part of its own state, so its journal pins, archives and resubm
 for any actor. That may give an object a new id, to which the stored one is mapped at each load.
 
 Each checkpoint includes those references. If there are many, the small results among them
-therefore move into rows, and come back as new objects. The reference to a timer needs only its id.
+therefore move into rows, and come back as new objects. So does a result that has lost its stored id
+anyway, like that of a fired timer. The reference to a pending timer needs only its id.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
+from zray import errors
 from zray.client import placeholders
 from zray.client.core_worker import CoreWorker
 from zray.protocol import knobs, outcome
@@ -39,13 +41,20 @@ class StoredRefs:
         self, runtime: CoreWorker, store: ShardStore, live: dict[ObjectId, list[Any]], actor: bytes
     ) -> None:
         self._runtime, self._store, self._live, self._actor = runtime, store, live, actor
+        self._has_lists: dict[bytes, bool] = {}
+        """Whether any row of each kind may have references. Most kinds need no lookup."""
 
     def needs(self, ref: Ref) -> bool:
         """Return False for the handle of an actor that is found without a reference."""
         return ref.id != self._actor and not self._runtime.actors.has_address(ref)
 
     def _listed(self, row: bytes) -> dict[ObjectId, bytes | None]:
-        data = self._store.read(REFERENCES + row)
+        if (kind := row[:1]) not in self._has_lists:
+            try:
+                self._has_lists[kind] = any(self._store.scan(REFERENCES + kind))
+            except errors.DurabilityError:  # A damaged row must fail only its own key.
+                self._has_lists[kind] = True
+        data = self._store.read(REFERENCES + row) if self._has_lists[kind] else None
         return {} if data is None else dict(unpackb(data))
 
     def store(self, row: bytes, refs: Mapping[ObjectId, Ref | bytes]) -> None:
@@ -62,6 +71,7 @@ class StoredRefs:
             if timer is None and new.get(name, b"") is not None:
                 self._count(name, -1, None)
         if new != old:
+            self._has_lists[row[:1]] = True
             self._store.put(REFERENCES + row, packb([*new.items()]) if new else None)
 
     def _count(self, name: ObjectId, added: int, ref: Ref | None) -> None:
@@ -77,22 +87,29 @@ class StoredRefs:
             del self._live[name]
 
     def move_results(self) -> None:
-        """Move small results into rows, if checkpoints would have many references otherwise."""
-        if len(self._live) > _LIVE_MAX:
-            results, contained = self._runtime.results, self._runtime.session.references.contained
-            for name, (ref, count) in [*self._live.items()]:
-                result = results.get(ref.key) if type(ref.key) is int else None
-                if result and result[0] in _SELF_CONTAINED and ref.key not in contained:
-                    self._store.add(RESULT + name, packb((result, count)))
-                    del self._live[name]
+        """Move small results into rows, unless they are few and still have their stored ids."""
+        results, contained = self._runtime.results, self._runtime.session.references.contained
+        has_many = len(self._live) > _LIVE_MAX
+        for name, (ref, count) in [*self._live.items()]:
+            result = results.get(ref.key) if type(ref.key) is int else None
+            is_small = result and result[0] in _SELF_CONTAINED and ref.key not in contained
+            if is_small and (has_many or ref.id != name):
+                self._store.add(RESULT + name, packb((result, count)))
+                del self._live[name]
 
-    @contextmanager
     def loading(
         self, row: bytes, timer_ref: Callable[[bytes], Ref] | None = None
-    ) -> Generator[dict[ObjectId, Ref]]:
+    ) -> AbstractContextManager[dict[ObjectId, Ref]]:
         """Map the stored ids of a row to the current objects, and yield those."""
+        listed = self._listed(row)
+        return self._mapping(listed, timer_ref) if listed else nullcontext({})
+
+    @contextmanager
+    def _mapping(
+        self, listed: dict[ObjectId, bytes | None], timer_ref: Callable[[bytes], Ref] | None
+    ) -> Generator[dict[ObjectId, Ref]]:
         references, refs = self._runtime.session.references, dict[ObjectId, Ref]()
-        for name, timer in self._listed(row).items():
+        for name, timer in listed.items():
             if timer is not None and timer_ref is not None:
                 refs[name] = timer_ref(timer)
             elif (entry := self._live.get(name)) is not None:

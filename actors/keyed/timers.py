@@ -63,12 +63,14 @@ class TimerRow(NamedTuple):
 class KeyTimer(Timer):
     """The reference to a stored timer. It exists while its key is active, or others may have it."""
 
-    __slots__ = ("id", "inputs", "is_loaded", "key", "table")
+    __slots__ = ("id", "inputs", "is_loaded", "key", "stored_due", "table")
 
     def __init__(self, table: KeyTimers, key: bytes) -> None:
         super().__init__(table.own_route, "a key", None)
         self.table, self.key, self.id, self.is_loaded = table, key, b"", False
         self.inputs: list[Ref] = []
+        self.stored_due: float | None = None
+        """The due time in its row, once this reference has read or written that."""
 
     def fire(self) -> None:
         self.table.request(self.key, FIRE, self.id, inf)  # The watched actor has ended.
@@ -177,6 +179,7 @@ class KeyTimers:
             turn.own_effects().timers,
             self._clock.now(),
         )
+        timer.stored_due = due
         if watched is not None and timer.trigger is None:
             self._watch(turn, timer, watched)
             return
@@ -214,7 +217,7 @@ class KeyTimers:
                 if timer.inputs:
                     refs, timer.inputs = {each.id: each for each in timer.inputs}, []
                     self._store.refs.store(TIMER + key.slot + timer.id, refs)
-                timer.period_s = change.period_s
+                timer.period_s, timer.stored_due = change.period_s, change.due
                 if change.due < inf:  # For the state API.
                     timer.due_at = self._clock.to_monotonic(change.due)
             else:
@@ -234,11 +237,18 @@ class KeyTimers:
             if (timer := self._live.get(timer_id)) is not None:
                 self._finish(key, timer, self._runtime.call_timers.cancelled_outcome(timer))
 
+    def _stored_due(self, key: ActiveKey, timer_id: bytes) -> float | None:
+        timer = self._live.get(timer_id)
+        if timer is not None and (timer.stored_due is not None or not timer.is_loaded):
+            return timer.stored_due
+        row = self._read(key, timer_id)
+        return None if row is None else row.due
+
     def _write(self, key: ActiveKey, timer_id: bytes, new: TimerRow | None) -> None:
-        store, row, old = self._store, TIMER + key.slot + timer_id, self._read(key, timer_id)
+        store, row, old = self._store, TIMER + key.slot + timer_id, self._stored_due(key, timer_id)
         store.anchor.timer_count += (new is not None) - (old is not None)
         if old is not None:
-            store.put(DUE + _TIME.pack(old.due) + timer_id, None)
+            store.put(DUE + _TIME.pack(old) + timer_id, None)
             store.put(row, None)
         if new is None:
             store.refs.store(row, {})

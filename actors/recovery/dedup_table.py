@@ -262,15 +262,19 @@ class DedupTable:
     # -- Adding calls ----------------------------------------------------------------------------
 
     def add_plain(
-        self, idempotency_key: IdempotencyKey, method: str, result: bytes, call: int
+        self, idempotency_key: IdempotencyKey, method: MethodField, result: bytes, call: int
     ) -> None:
         """Add a call whose single outcome refers to no objects. This is the fast path.
 
-        The entry reaches the journal later. Until then, a replay would rebuild it.
+        The entry reaches the journal later. Until then, a replay would rebuild it. A method with
+        options needs a full entry, so its call must have no tag, and commit by a checkpoint.
         """
         parent, position = idempotency_key.parent, idempotency_key.position
         calls = self._latest_calls if parent == self._latest else self._calls_of(parent)
-        entry = _entry_prefix(method) + result
+        if isinstance(method, str):
+            entry = _entry_prefix(method) + result
+        else:
+            entry = packb((method, b"", 0, (result,)))
         if tag := idempotency_key.tag:
             entry = _TAGGED + tag + entry
             if not calls:

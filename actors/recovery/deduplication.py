@@ -88,7 +88,7 @@ class Deduplicator:
 
     def __init__(self, context: ExecutionContext, instance: Instance, log: CallLog) -> None:
         self._interactions = log.interactions
-        self._pins = log.pins
+        self._pins, self._is_replayed = log.pins, log.is_replayed
         self._context = context
         self._objects = context.runtime.objects
         self._journal = log.journal
@@ -444,8 +444,10 @@ class Deduplicator:
         self._objects.before_result = None
         if call.returns == 1 and replies and not self.early_refs and call not in self._claims:
             target, result = call.decoded or call.target, replies[0][2]
-            if result[0] in PLAIN and type(target.address) is str and target.idempotency_key:
-                self.table.add_plain(target.idempotency_key, target.address, result, number)
+            key, address = target.idempotency_key, target.address
+            is_plain = key and (type(address) is str or not (key.tag or self._is_replayed))
+            if key and is_plain and result[0] in PLAIN:
+                self.table.add_plain(key, address, result, number)
                 return
         early, self.early_refs = self.early_refs, []
         with self._interactions.suspended():  # Taking references is no interaction of the call.

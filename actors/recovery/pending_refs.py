@@ -13,7 +13,10 @@ watches, its calls to journaled actors, and the tasks that compute the arguments
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from itertools import filterfalse
+from typing import Any
+
+from msgspec import Struct
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
@@ -38,14 +41,14 @@ from zray.refs import ObjectRef, restore
 from zray.serialization.exceptions import decode_exception
 from zray.session.batches import MODE_CALLS, TaskClass
 from zray.session.reference_counter import RefKey
-from zray.session.routes import from_timer, sending_key
+from zray.session.routes import ActorRoute, from_timer, sending_key
 from zray.supervision import watch_route
 
 from ..values import ValueIO
 from .sent_calls import SentCalls
 
 
-class _Work(NamedTuple):
+class _Work(Struct):
     """The parts of a Submission that differ between tasks, calls and watches."""
 
     returns: int
@@ -53,7 +56,10 @@ class _Work(NamedTuple):
     call: PendingCall | None
     arguments: bytes
     ref_args: dict[RefKey, Any]
-    keepalive: Any
+    refs: Sequence[ObjectRef[Any]]
+    """The references that it keeps alive."""
+    is_timed: bool = False
+    sender: bytes = b""
 
 
 def refs_in(keepalive: Any) -> Iterator[ObjectRef[Any]]:
@@ -72,6 +78,8 @@ class PendingSubmissions:
         self._runtime = runtime
         self._session = runtime.session
         self._classes: dict[bytes, TaskClass] = {}
+        self._flags: dict[ActorRoute, tuple[Any, ...]] = {}
+        """During rows(), the row of each route. Most calls share a few routes."""
 
     # -- Before a crash --------------------------------------------------------------------------
 
@@ -83,6 +91,7 @@ class PendingSubmissions:
         rows: dict[int, Submission] = {}
         for ref_key in ref_keys:
             self._add(ref_key, rows)
+        self._flags.clear()
         return list(rows.values())
 
     def _add(self, ref_key: RefKey, rows: dict[int, Submission]) -> None:
@@ -104,21 +113,18 @@ class PendingSubmissions:
             found = self._describe_task(number)
         if found is None:
             return
-        returns, spec, call, arguments, ref_args, keepalive = found
-        for needed in ref_args:
+        id_of = session.references.id_of
+        unresolved: list[tuple[ObjectId, Any]] = []
+        ids: list[ObjectId] = []
+        for needed, positions in found.ref_args.items():
             self._add(needed, rows)
-        id_of, inputs = session.references.id_of, {*ref_args}
-        inputs.update(ref.key for ref in refs_in(keepalive))
-        for each in inputs:
-            session.references.share(each)
-        unresolved = [(id_of(each), positions) for each, positions in ref_args.items()]
-        ids = [*map(id_of, inputs)]
-        is_timed, sender = False, b""
-        if (route := session.actors.by_number.get(number)) is not None:
-            is_timed, sender = route.pending[number].is_timed, route.pending[number].sender
-        rows[number] = Submission(
-            id_of(number), returns, spec, call, arguments, unresolved, ids, is_timed, sender
-        )
+            unresolved.append((id_of(needed), positions))
+        if unresolved or found.refs:
+            for each in {*found.ref_args, *(ref.key for ref in found.refs)}:
+                session.references.share(each)
+                ids.append(id_of(each))
+        work = found.returns, found.task, found.call, found.arguments, unresolved, ids
+        rows[number] = Submission(id_of(number), *work, found.is_timed, found.sender)
 
     def _describe_task(self, number: int) -> _Work | None:
         waiting = self._session.resolver.tasks.get(number)
@@ -133,32 +139,36 @@ class PendingSubmissions:
             arguments = unpackb(batch.payload)[number - batch.first]
         if task_class.max_retries == 0:
             return None
-        keepalive = [keepalive, task_class.keepalive]
-        return _Work(task_class.returns, task_class.spec, None, arguments, ref_args, keepalive)
+        refs = [*refs_in([keepalive, task_class.keepalive])]
+        return _Work(task_class.returns, task_class.spec, None, arguments, ref_args, refs)
 
     def _describe_watch(self, number: int) -> _Work | None:
         actor, route = self._session.watches.pending[number]
         call = PendingCall(actor, route.row(), "", 0)
-        return _Work(1, None, call, b"", {}, None)
+        return _Work(1, None, call, b"", {}, ())
 
     def _describe_call(self, number: int) -> _Work | None:
         route = self._session.actors.by_number[number]
         call = route.pending[number]
-        # A key has committed this call with its state, and the call could not leave yet.
-        is_committed = call.sender and self._session.actors.is_delayed(route, call)
-        if call.returns < 0 or not (call.retries_left or route.is_journaled or is_committed):
+        if call.returns < 0 or not (
+            call.retries_left
+            or route.is_journaled
+            # A key has committed this call with its state, and the call could not leave yet.
+            or (call.sender and self._session.actors.is_delayed(route, call))
+        ):
             return None
-        pending = PendingCall(
-            route.actor, route.row(), call.method, call.retries_left, call.deadline
-        )
-        has_address = self._runtime.actors.has_address
-        keepalive = [ref for ref in refs_in(call.keepalive) if not has_address(ref)]
+        if (flags := self._flags.get(route)) is None:
+            flags = self._flags[route] = route.row()
+        pending = PendingCall(route.actor, flags, call.method, call.retries_left, call.deadline)
+        refs = [*filterfalse(self._runtime.actors.has_address, refs_in(call.keepalive))]
+        work = _Work(call.returns, None, pending, b"", {}, refs, call.is_timed, call.sender)
         if call.arguments is not None:
-            return _Work(call.returns, None, pending, call.arguments, {}, keepalive)
+            work.arguments = call.arguments
+            return work
         for waiting in self._session.resolver.calls():
             if waiting.origin.first == number:
-                arguments, ref_args = waiting.record.pack(), dict(waiting.ref_args)
-                return _Work(call.returns, None, pending, arguments, ref_args, keepalive)
+                work.arguments, work.ref_args = waiting.record.pack(), dict(waiting.ref_args)
+                return work
         return None
 
     # -- After a restart -------------------------------------------------------------------------

@@ -3,7 +3,8 @@
 The table changes only inside the actor's calls, so a checkpoint and a replay restore it. A timer
 that is due does not call its target from the background. It first calls __zray_timer__ on its own
 actor, and that call makes the real one, which takes effect exactly once like any other outgoing
-call. A __zray_timer__ call names the due time that it serves, so a repeat does nothing.
+call. A __zray_timer__ call names the due time that it serves, so a repeat does nothing. Timers that
+are due together share one such call, and so one commit.
 
 The journal has due times on the actor's own clock (actors/methods/timer_clock.py). A timer that
 came due while its actor was down fires once, at the restart.
@@ -12,8 +13,10 @@ came due while its actor was down fires once, at the restart.
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
@@ -21,6 +24,7 @@ from zray.client.call_timers import Timer
 from zray.compat.legacy_calls import called_key
 from zray.journal.checkpoints import Checkpoint, ClockMark, TimerRecord
 from zray.journal.journal_reader import JournaledCall
+from zray.protocol import knobs, version
 from zray.protocol.ids import ObjectId
 from zray.protocol.method_names import name_of
 from zray.refs import restore
@@ -41,6 +45,10 @@ if TYPE_CHECKING:
 _FIRE, _END = "__zray_timer__", "__zray_end_timer__"
 TIMER_LABEL = "timer"
 """The label of the INTERACTION record of a new timer."""
+_TICKS_MAX = knobs.tunes(256, tiny=2)
+"""The number of timers that share one __zray_timer__ call. Its arguments must stay inline."""
+_TICKS_VERSION = 6
+"""Before this cluster version, each timer has a call of its own."""
 
 
 class TimerCall(NamedTuple):
@@ -108,6 +116,15 @@ class _JournaledTimer(Timer):
         self.watched = None if watched is None else (watched._route, watched._key)
         self.key = called_key(method._name, args)
 
+    def may_share_call(self) -> bool:
+        """Return whether other timers may fire in the same __zray_timer__ call.
+
+        A crash repeats that whole call, so each receiver must drop a repeat and must never be full.
+        The trigger of a watch gets its value only as an argument of its own.
+        """
+        is_repeatable = self.route.is_journaled and self.route.max_pending_calls < 0
+        return is_repeatable and self.watched is None and version.in_use() >= _TICKS_VERSION
+
     def fire(self) -> None:
         self.table.request_call(self)
 
@@ -128,6 +145,8 @@ class TimerTable:
         self._context, self._runtime, self._instance = context, context.runtime, instance
         self._outgoing, self._is_in_call = outgoing, is_in_call
         self._timers: dict[ObjectId, _JournaledTimer] = {}
+        self._due: deque[_JournaledTimer] = deque()
+        """The timers whose __zray_timer__ calls wait to be sent."""
         self._is_started = False
         self.clock = TimerClock(instance.epoch, instance.born_at)
 
@@ -179,8 +198,19 @@ class TimerTable:
             self._outgoing.calls.has_resubmitted = True  # A checkpoint must record the new id.
         return ref
 
-    def fire(self, timer_id: ObjectId, due: float, next_due: float, *ends: Any) -> None:
-        """Make a timer's call. This is __zray_timer__; `ends` has the ActorEnd of a watch."""
+    def fire(self, *args: Any) -> None:
+        """Run __zray_timer__, which has the arguments of _fire_one(), or one list of several."""
+        failures: list[Exception] = []
+        for tick in args[0] if len(args) == 1 else (args,):
+            try:
+                self._fire_one(*tick)
+            except Exception as error:  # A payload that does not load must stop no other timer.
+                failures.append(error)
+        if failures:
+            raise failures[0]
+
+    def _fire_one(self, timer_id: ObjectId, due: float, next_due: float, *ends: Any) -> None:
+        """Make a timer's call. `ends` has the ActorEnd of a watch."""
         timer = self._timers.get(timer_id)
         if timer is None or timer.result is not None or timer.due != due:
             return
@@ -229,20 +259,35 @@ class TimerTable:
     def request_call(self, timer: _JournaledTimer) -> None:
         if timer.request >= 0 and timer.request not in self._runtime.session.actors.by_number:
             timer.request = -1
-            self._context.call_soon(partial(self._send_fire, timer))
+            self._due.append(timer)
+            self._context.call_soon(self._send_due)
 
-    def _send_fire(self, timer: _JournaledTimer) -> None:
+    def _send_due(self) -> None:
+        if not self._due:
+            return
+        with self._runtime.call_timers.paused():  # The I/O thread may be adding more.
+            timers = [self._due.popleft() for _ in range(min(len(self._due), _TICKS_MAX))]
+        ticks = {each: tick for each in timers if (tick := self._next_tick(each))}
+        for may_share, group in groupby(ticks, _JournaledTimer.may_share_call):
+            timers, shared = [*group], 0
+            if may_share and len(timers) > 1:
+                shared = self._send(_FIRE, [ticks[each] for each in timers])
+            for each in timers:
+                each.request = shared or self._send(_FIRE, *ticks[each])
+
+    def _next_tick(self, timer: _JournaledTimer) -> tuple[Any, ...]:
+        """Return the arguments of _fire_one() for a due timer, or () if it must not fire now."""
         due = timer.next_due
         if due != timer.due:
             # A call from before a restart has served this tick, or a full mailbox has refused the
             # previous one. The journal decides when the next tick is due.
             timer.request = 0
             self._schedule(timer)
-            return
+            return ()
         if timer.period_s is not None:
             timer.next_due = self.clock.now() + min(timer.due_at - time.monotonic(), timer.period_s)
         ends = () if timer.trigger is None else (timer.trigger,)
-        timer.request = self._send(_FIRE, timer.id, due, timer.next_due, *ends)
+        return timer.id, due, timer.next_due, *ends
 
     def request_end(self, timer: _JournaledTimer, error: bytes) -> bool:
         """Remove a timer and return True, or have a call of the actor remove it later."""

@@ -178,7 +178,10 @@ class CallTimers:
                 return
             self._session.callbacks.setdefault(ref.key, []).append(run_soon)
             self._session.references.locate(ref.key)
-            self._client.timers.set_alarm(self._run, 0.0)  # It flushes, and starts to read.
+            number = ref.key if isinstance(ref.key, int) else 0
+            route = self._session.actors.by_number.get(number)
+            if route is None or not route.pending[number].is_held:  # A shard does both itself.
+                self._client.timers.set_alarm(self._run, 0.0)  # It flushes, and starts to read.
 
     # -- Ending ----------------------------------------------------------------------------------
 
@@ -257,8 +260,8 @@ class CallTimers:
         for _ in range(min(len(actions), _FIRED_PER_RUN)):
             actions[0]()
             actions.popleft()
-        for _ in range(_FIRED_PER_RUN):
-            with self._firing:
+        with self._firing:
+            for _ in range(_FIRED_PER_RUN):
                 with self._lock:
                     if not heap or heap[0] > (now, TASK_NUMBER_MAX):
                         break

@@ -13,7 +13,7 @@ from zray.actors.recovery.call_matching import Callee, Claim, Verdict
 from zray.actors.recovery.dedup_table import RETURNED_NONE, DedupTable, FinishedCall
 from zray.journal import journal_reader
 from zray.protocol import outcome
-from zray.protocol.method_names import IdempotencyKey
+from zray.protocol.method_names import IdempotencyKey, method_field
 
 TASK, OTHER_TASK = b"t" * 16, b"u" * 16
 CALLER = b"c" * 8
@@ -237,3 +237,15 @@ def test_random_arguments_run_as_often_as_in_the_longest_attempt(attempts: list[
     for number, items in enumerate(attempts):
         run_attempt(book, number, items, booked)
     assert len(booked) == max(map(len, attempts))
+
+
+def test_a_plain_call_to_a_key_is_recovered_as_a_full_entry_is() -> None:
+    plain, full, key = Book(), Book(), IdempotencyKey(TASK, 1, [])
+    method = method_field("add", options={"key": b"ann"})
+    call = FinishedCall(TASK, 1, method, b"", 0, RETURNED_NONE, [])
+    full.known.add(call, call=1)
+    plain.known.add_plain(key, method, RETURNED_NONE[0], 1)
+    assert not plain.records
+    plain.known.write_update()
+    assert plain.records[0][1][:2] == full.records[0][1][:2]
+    assert plain.read_again().known.find(key, method) == call
