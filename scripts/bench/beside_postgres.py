@@ -168,7 +168,7 @@ def measure(bench: Bench) -> list[Curve]:
 
 async def _run_requests(bench: Bench, system: System) -> dict[str, Load]:
     """Start a system without data, and measure each kind of request."""
-    keys, hot, chats, length = (1000, 100, 10, 200) if bench.quick else (30_000, 1000, 100, 2000)
+    keys, hot, chats, length = (2000, 100, 10, 200) if bench.quick else (30_000, 1000, 100, 2000)
     pick, seconds = random.Random(0).randrange, bench.seconds(3)
     async with system(bench) as accounts:
         os.sync()  # The kernel would otherwise write earlier data during the measurement.

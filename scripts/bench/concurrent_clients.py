@@ -27,7 +27,16 @@ including the clients."""
 ROUNDS = 3
 TARGETS = ("plain", "durable")
 _LOCAL = "an actor on this node"
-_NOTE = """Medians of alternating runs. Each ratio compares CPU time with that of the first row."""
+_NOTE = """Medians of alternating runs. Each ratio compares CPU time with that of the first row.
+
+A message costs system calls and a wakeup however many calls it has, so smaller batches cost more:
+
+- Each client of the gateway has its own TCP connection, so it shares no message. The bare ROUTER
+  shows that cost. The gateway adds the actor call and the checks of the request.
+- A group divides the calls among its members, and each durable member has its own commits.
+- A call to another node passes through two nodes and their encrypted link.
+- A topic's message has no reply, so that row has two calls for each request.
+- A durable actor pickles its state and syncs its journal once for all calls that have arrived."""
 _SESSION: dict[str, Any] = {"namespace": "default", "log_to_driver": False}
 
 Paths = dict[tuple[str, str], Request]
