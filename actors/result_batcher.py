@@ -72,7 +72,7 @@ class ResultBatcher:
         """The results in order. Any thread may append."""
         self.since = 0.0
         """The time at which the first of them was added."""
-        self.delay_s = _DELAY_S
+        self.delay_s = self._delay_min_s = _DELAY_S
         """The time for which results wait to be batched. Each message wakes the caller and the
         node, or six threads if the caller is remote, so the delay grows while a stream of quick
         results lasts. An idle worker flushes at once."""
@@ -123,6 +123,10 @@ class ResultBatcher:
         if not self.unsent:
             self.since = time.monotonic()
         self.unsent.extend(replies)
+
+    def batch_for_syncs(self) -> None:
+        """Always use the longest delay, because each flush now costs a sync of a journal."""
+        self.delay_s = self._delay_min_s = _DELAY_MAX_S
 
     def actor_started(self) -> None:
         """Have the ACTOR_STARTED in the outbox flushed like a result."""
@@ -177,7 +181,7 @@ class ResultBatcher:
             return
         if len(unsent) == 1 and len(unsent[0]) == 4 and not self._keepers:
             client, number, result, special = unsent[0]
-            self.delay_s = _DELAY_S
+            self.delay_s = self._delay_min_s
             if self._remote_calls:
                 self.reply_cache.record_sent(client, (number,), (result,))
             row = _replies_message(client, [number], [result], special, node=self._node)
@@ -245,7 +249,7 @@ class ResultBatcher:
         if reports:
             yield self._finished(reports)
         is_stream = remote >= _REMOTE_STREAM_MIN or local >= _LOCAL_STREAM_MIN
-        self.delay_s = min(2 * self.delay_s, _DELAY_MAX_S) if is_stream else _DELAY_S
+        self.delay_s = min(2 * self.delay_s, _DELAY_MAX_S) if is_stream else self._delay_min_s
 
     def _finished(self, reports: list[Report]) -> QueuedMessage:
         """Return FINISHED. If it overtook the results, their submitter might retry the tasks."""

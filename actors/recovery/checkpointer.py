@@ -19,7 +19,9 @@ import sys
 import time
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from zray import errors
 from zray.journal import journal_reader
@@ -62,7 +64,7 @@ _OVERHEAD_RATIO = 50
 """Checkpoints that bound the run time take at most 1/50 of the actor's time."""
 _GRAPH_S_MAX = knobs.tunes(60.0)
 """Those wait this long for a state without an autograd graph, which a replay would rebuild."""
-_STALE_BYTES = knobs.tunes(64 << 10, tiny=2 << 10)
+_STALE_BYTES = knobs.tunes(256 << 10, tiny=2 << 10)
 _STALE_RATIO = 3
 """The start moves if the live records exceed this size, and this multiple of the preamble."""
 _SNAPSHOT_BYTES_MAX = knobs.tunes(64 << 20, tiny=256)
@@ -70,11 +72,13 @@ _SNAPSHOT_BYTES_MAX = knobs.tunes(64 << 20, tiny=256)
 _now = time.monotonic
 
 
-class _Snapshot(NamedTuple):
-    """A checkpoint that the journal does not have yet."""
+class _Snapshot(Struct, gc=False):
+    """A checkpoint that the journal does not have yet: those parts that the next call changes."""
 
-    header: Checkpoint
     state: bytes
+    last_numbers: dict[bytes, int]
+    late: list[tuple[bytes, list[int]]]
+    timers: list[TimerRecord]
     call_count: int
     """The length of CallLog.unlogged at that time."""
 
@@ -275,14 +279,18 @@ class Checkpointer:
         self._deduplicator.table.write_update()
         if len(stored_code.used) != log.archive.code.count:
             log.archive.write_code()
-        header = self._header(None, [], timers, None, is_complete=False)
-        return _Snapshot(header, b"".join(encoded.parts), len(log.unlogged))
+        self._changed_rng()
+        mailbox, state = self._instance.mailbox, b"".join(encoded.parts)
+        numbers = {**mailbox.last_numbers}
+        return _Snapshot(state, numbers, mailbox.late_numbers(), timers, len(log.unlogged))
 
     def _write_snapshot(self) -> None:
         """Commit the calls of the snapshot, while a later one may be running (any thread)."""
         snapshot = self._snapshot
         assert snapshot is not None
-        record = snapshot.header.header() + snapshot.state
+        header = self._header(None, [], snapshot.timers, None, late=snapshot.late)
+        header = header._replace(last_numbers=snapshot.last_numbers, is_final=False)
+        record = header.header() + snapshot.state
         self._log.journal.append(journal_reader.CHECKPOINT, record)
         if self._durability is not None:  # The SyncGate of a shared worker may have moved on.
             self._durability.sync()
@@ -408,7 +416,9 @@ class Checkpointer:
         if self._runtime.session.outbox.calls:
             self._runtime.sender.flush()  # The node must know every object that the journal names.
         attempts = self._outgoing.attempts.checkpoint(always=moves_start)
-        header = self._header(origin, pending, timers, attempts, is_complete=moves_start).header()
+        self._changed_rng(always=moves_start)
+        late = self._instance.mailbox.late_numbers()
+        header = self._header(origin, pending, timers, attempts, late=late).header()
         self._snapshot = self._protected = None
         self._unwritten_rng = b""
         store_of(self._instance.value).write_changes(journal, is_complete=moves_start)
@@ -433,18 +443,18 @@ class Checkpointer:
         timers: list[TimerRecord],
         attempts: list[AttemptRecord] | None,
         *,
-        is_complete: bool,
+        late: list[tuple[bytes, list[int]]],
     ) -> Checkpoint:
         return Checkpoint(
             self._commits.completed,
             {**self._instance.mailbox.last_numbers},
             self._commits.unconfirmed,
-            self._changed_rng(always=is_complete),
+            self._unwritten_rng,
             self._log.interactions.has_interacted(),
             origin,
             pending,
             timers,
-            late=self._instance.mailbox.late_numbers(),
+            late=late,
             attempts=attempts,
             transient=[*self._instance.transient.substitutes],
             expired=self._replies.expired,
@@ -486,7 +496,8 @@ class Checkpointer:
         except errors.SerializationError as error:
             self._report_failure(error)
             return None
-        self._log_bytes_max = max(LOG_BYTES_MAX, encoded.nbytes)
+        if self._log.is_replayed:
+            self._log_bytes_max = max(LOG_BYTES_MAX, encoded.nbytes)
         return encoded
 
     def _report_failure(self, error: errors.SerializationError) -> None:

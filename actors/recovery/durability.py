@@ -65,6 +65,7 @@ class Durability:
             self._gate.hold = OutputHold(self._directory)
             hooks.before_rpcs = self._gate.hold.wait
         self.activate()
+        context.outbound.batch_for_syncs()
         if variables.get("PYTHONHASHSEED") == spec.hash_seed:
             del variables["PYTHONHASHSEED"]  # The actor's tasks need no workers of their own.
 
