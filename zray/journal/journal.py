@@ -196,7 +196,12 @@ class Journal:
         base = end // _MAP_ALIGNMENT * _MAP_ALIGNMENT
         step = min(max(_FIRST_STEP_BYTES, base), _STEP_BYTES)
         capacity = ((end - base + nbytes) // step + 1) * step
+        size = os.fstat(self._descriptor).st_size
         os.posix_fallocate(self._descriptor, base, capacity)
+        if self.magic == DURABLE_MAGIC and nbytes < _FIRST_STEP_BYTES:
+            # The sync of a block that is only reserved must also write the file's extent tree.
+            for at in range(size + -size % PAGE_BYTES, base + capacity, PAGE_BYTES):
+                os.pwrite(self._descriptor, bytes(PAGE_BYTES), at)
         self._window = mmap.mmap(self._descriptor, capacity, offset=base)
         if self.magic == DURABLE_MAGIC:
             # Readahead would create large folios, and each sync writes a dirty folio whole.
