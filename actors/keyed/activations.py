@@ -276,5 +276,5 @@ def _may_hold_resources(value: Any, transient: Transient) -> bool:
         each = getattr(value, name, None)  # None may become a client later.
         if each is None or type(each) not in PLAIN or sys.getsizeof(each) > _KEY_BYTES:
             return True
-    cls = type(value)
+    cls: Any = type(value)
     return hasattr(value, "__ray_shutdown__") or cls.__getstate__ is not object.__getstate__

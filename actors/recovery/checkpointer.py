@@ -151,11 +151,8 @@ class Checkpointer:
             return False  # The last of the interrupted calls commits.
         if ahead := commits.take_calls_ahead():
             self._send_ahead(ahead)
-        started_at, encoded = _now(), self.encode()
-        if encoded is not None and self._is_redundant(encoded):
-            self._release_reads()
-        else:
-            self._write_required(encoded, started_at)  # This releases the replies.
+        started_at = _now()
+        self.write()  # This releases the replies.
         sync_s = 0.0 if self._durability is None else self._durability.journal.sync_s
         commits.commit_s = _now() - started_at + sync_s
         calls = commits.take_outbox()
@@ -229,11 +226,11 @@ class Checkpointer:
             self._runtime.session.after_arrival()
 
     def write(self) -> None:
-        """Write a checkpoint on which the last call or __init__ depends."""
-        started_at = _now()
-        self._write_required(self.encode(), started_at)
-
-    def _write_required(self, encoded: EncodedState | None, started_at: float) -> None:
+        """Write a checkpoint on which the last call or __init__ depends, unless it adds nothing."""
+        started_at, encoded = _now(), self.encode()
+        if encoded is not None and self._is_redundant(encoded):
+            self._release_reads()
+            return
         if encoded is not None:
             self._write(encoded, started_at)
             return

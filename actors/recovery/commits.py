@@ -246,7 +246,9 @@ class Commits:
     @property
     def may_be_reads(self) -> bool:
         """Whether the dirty calls could run again. Several results must all come from one run."""
-        return not self._has_effects and all(each[1] <= TASK_NUMBER_MAX for each in self.withheld)
+        if self._has_effects or not self.is_dirty:
+            return False
+        return all(number <= TASK_NUMBER_MAX for _client, number, _result, _flag in self.withheld)
 
     def on_reads(self) -> None:
         """Release the dirty calls, because the last checkpoint has the state that they leave."""

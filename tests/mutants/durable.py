@@ -237,7 +237,7 @@ DURABLE = (
     Fault(
         "durable: a shard drops changed states without storing them",
         "actors/keyed/shard_store.py",
-        "self._database.commit(self._rows, self._row_bytes)",
+        "self._database.commit(self._rows, self._recent.nbytes)",
         "self._database.commit({})",
         "tests/cluster/test_keyed_actors.py::"
         "test_instances_that_leave_memory_agree_with_a_dict_through_crashes",

@@ -26,7 +26,7 @@ JOURNAL_SAFETY = (
     Fault(
         "group commit: a replaced snapshot loses the random generators",
         "actors/recovery/checkpointer.py",
-        " or unwritten_rng",
+        " or self._unwritten_rng",
         "",
         _BLOCKED + "single-Orders-compute",
     ),

@@ -243,7 +243,7 @@ RECOVERY = (
     Fault(
         "replies leave before the replica is acknowledged",
         "actors/recovery/output_commit.py",
-        "self.waiting += [(self._commits.completed, self._request_id, each) for each in replies]",
+        "self.waiting.append(_Waiting(committed, self._request_id, probe, [*replies]))",
         "self._send(replies)",
         "tests/sim/test_journal_copies.py -k a_reply_waits_until_the_replica",
     ),

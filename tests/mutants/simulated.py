@@ -12,7 +12,7 @@ SIMULATED = (
     Fault(
         "simulated shards: replies leave before their commit",
         "actors/keyed/turn_runner.py",
-        "            self._commits.add(replies)\n",
+        "            self._commits.add_turn(replies)\n",
         "            self._commits.add()\n            self._commits.send(replies)\n"
         "            self._context.runtime.sender.flush()\n",
         _BANK,

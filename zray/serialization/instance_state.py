@@ -316,9 +316,9 @@ def _pickler() -> Any:
 
         def reducer_override(self, value: Any) -> Any:
             kind = type(value)
-            if kind is _NewInstance or (kind is FunctionType and value in _LOADERS):
+            if kind is FunctionType and value in _LOADERS:
                 return NotImplemented
-            self.has_reduced = True
+            self.has_reduced |= kind is not _NewInstance
             if kind is self.array_type:
                 return self.table.reduce_array(value)
             if self.torch is not None and issubclass(kind, self.torch.Tensor):
