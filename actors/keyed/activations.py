@@ -203,10 +203,12 @@ class Activations:
                 f" can't be pickled: {error}"
             ) from error
 
-    def save(self, key: ActiveKey, encoded: EncodedState) -> None:
+    def save(self, key: ActiveKey, encoded: EncodedState, *, has_ended_timer: bool) -> None:
         """Write the rows of a key's state. Its timers have been committed."""
         store, state = self._store, b"".join(encoded.parts)
         if encoded.refs or key.stored:
+            if not has_ended_timer and self._is_unchanged(key, state, encoded):
+                return
             self._save_references(key, encoded)
         if state != key.state:
             if key.state is None:
@@ -215,6 +217,16 @@ class Activations:
             self._set_state(key, state)
             if self._is_full():
                 self.evict()
+
+    def _is_unchanged(self, key: ActiveKey, state: bytes, encoded: EncodedState) -> bool:
+        """Compare a state with its row, although its load may have given its objects new ids."""
+        if key.state is None or len(state) != len(key.state):
+            return False
+        names = {
+            (each.ref if isinstance(each, KeyTimer) else each).id: name
+            for name, each in key.stored.items()
+        }
+        return self._store.refs.with_stored_ids(state, encoded.refs, names) == key.state
 
     def _save_references(self, key: ActiveKey, encoded: EncodedState) -> None:
         earlier, key.stored, stored = key.stored, {}, dict[bytes, "Ref | bytes"]()

@@ -11,7 +11,7 @@ anyway, like that of a fired timer. The reference to a pending timer needs only 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -47,6 +47,27 @@ class StoredRefs:
     def needs(self, ref: Ref) -> bool:
         """Return False for the handle of an actor that is found without a reference."""
         return ref.id != self._actor and not self._runtime.actors.has_address(ref)
+
+    def with_stored_ids(
+        self, state: bytes, refs: Iterable[Ref], names: Mapping[ObjectId, ObjectId]
+    ) -> bytes | None:
+        """Undo the mapping of a load in a pickle. Return None if the pickle has a new reference.
+
+        The result is only for a comparison, because other data may look like an id.
+
+        Args:
+            refs: the references in the order of the pickle.
+            names: the stored id for each current id.
+        """
+        renamed, at = bytearray(state), 0
+        for ref in filter(self.needs, refs):
+            if (name := names.get(current := ref.id)) is None:
+                return None
+            if name != current:
+                if (at := renamed.find(current, at)) < 0:
+                    return None
+                renamed[at : at + len(name)] = name
+        return bytes(renamed)
 
     def _listed(self, row: bytes) -> dict[ObjectId, bytes | None]:
         if (kind := row[:1]) not in self._has_lists:

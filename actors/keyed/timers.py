@@ -210,7 +210,8 @@ class KeyTimers:
 
     # -- At the end of a turn --------------------------------------------------------------------
 
-    def commit(self, key: ActiveKey, changes: dict[KeyTimer, TimerRow | Ref | bytes]) -> None:
+    def commit(self, key: ActiveKey, changes: dict[KeyTimer, TimerRow | Ref | bytes]) -> bool:
+        """Write the rows of the changed timers, and return whether any of those has ended."""
         for timer, change in changes.items():
             if isinstance(change, TimerRow):
                 self._write(key, timer.id, change)
@@ -223,6 +224,7 @@ class KeyTimers:
             else:
                 self._write(key, timer.id, None)
                 self._finish(key, timer, change)
+        return not all(isinstance(each, TimerRow) for each in changes.values())
 
     def roll_back(self, key: ActiveKey, changes: dict[KeyTimer, TimerRow | Ref | bytes]) -> None:
         for timer in changes:

@@ -353,9 +353,8 @@ class TurnRunner:
         self._watchdog.reclaim()
         key, effects = turn.key, turn.effects
         if encoded is not None:
-            if effects is not None and effects.timers:
-                self._timers.commit(key, effects.timers)
-            self._activations.save(key, encoded)
+            ended = bool(effects and effects.timers and self._timers.commit(key, effects.timers))
+            self._activations.save(key, encoded, has_ended_timer=ended)
             self._random.save(turn)
             if turn.end is None:
                 if key.hook_timers:

@@ -56,4 +56,25 @@ TIMER_COMMITS = (
         "_entry_prefix(name_of(method)) + result",
         "tests/actors/recovery/test_dedup_table.py -k to_a_key",
     ),
+    Fault(
+        "stored references: a new id counts as a change",
+        "actors/keyed/stored_refs.py",
+        "if name != current:",
+        "if False:",
+        _TESTS + "changes_no_row",
+    ),
+    Fault(
+        "stored references: any state of the same length counts as unchanged",
+        "actors/keyed/activations.py",
+        "names) == key.state",
+        "names) is not None",
+        _TESTS + "changes_no_row",
+    ),
+    Fault(
+        "stored references: a state's row keeps a timer that has ended",
+        "actors/keyed/activations.py",
+        "not has_ended_timer and ",
+        "",
+        _TESTS + "ended_timer",
+    ),
 )

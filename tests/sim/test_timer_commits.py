@@ -3,6 +3,7 @@
 import pytest
 
 import zray
+from tests.sim import programs
 from tests.sim.scenario import scenario
 from zray.actors.keyed.shard_store import ShardStore
 from zray.actors.recovery.checkpointer import Checkpointer
@@ -115,3 +116,42 @@ def test_a_cancelled_timer_leaves_no_row_after_its_key_has_been_loaded(cluster, 
         cluster.sleep(10)
         assert zray.get(alarm.read.remote()) == []
         assert writes[-1][0].anchor.timer_count == 0
+
+
+def hold(self, alarm, other):
+    self.set(alarm, [1], after_s=0)
+    self.held += [alarm.ring.options(after=100).remote(2), zray.put(3)]
+    self.handles = [alarm, other, other.ring]
+
+
+@pytest.mark.parametrize("load", ["none", "key", "shard"])
+@scenario
+def test_a_read_of_a_key_with_references_changes_no_row(cluster, monkeypatch, load):
+    with cluster.driver(cluster.start()):
+        alarm = key()
+        zray.get(alarm.__ray_call__.remote(hold, alarm, single("other")))
+        cluster.sleep(5)
+        pid = zray.get(alarm.__ray_call__.remote(lambda _self: programs.getpid()))
+        if load == "key":
+            zray.kill(alarm, no_restart=False)
+        elif load == "shard":
+            cluster.kill(cluster.worker(pid))
+        cluster.sleep(5)
+        writes = spy(monkeypatch, ShardStore, "put")
+        assert zray.get(alarm.read.remote()) == [1]
+        assert not writes
+        cluster.sleep(100)
+        zray.kill(alarm, no_restart=False)
+        zray.get(alarm.__ray_call__.remote(lambda self: self.held.reverse()))
+        zray.kill(alarm, no_restart=False)
+        assert zray.get(alarm.results.remote(), timeout=10) == [3, 2, 1]
+
+
+@scenario
+def test_an_unchanged_state_gets_the_result_of_its_ended_timer(cluster):
+    with cluster.driver(cluster.start()):
+        alarm = key()
+        zray.get(alarm.set.remote(single("target"), [7]))
+        cluster.sleep(10)
+        zray.kill(alarm, no_restart=False)
+        assert zray.get(alarm.results.remote(), timeout=10) == [7]
