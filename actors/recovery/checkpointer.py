@@ -27,7 +27,7 @@ from zray import errors
 from zray.journal import journal_reader
 from zray.journal.checkpoints import AttemptRecord, Checkpoint, Origin, Submission, TimerRecord
 from zray.protocol import knobs, version
-from zray.protocol.ids import ObjectId
+from zray.protocol.ids import ObjectId, number_of
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.packing import packb
 from zray.refs import restore
@@ -45,7 +45,7 @@ from .durability import abort_actor
 from .fencing import FencingToken
 from .last_checkpoint import READS_VERSION, SMALL_STATE_BYTES, LastCheckpoint, Outputs, identity_of
 from .object_archive import Ref
-from .pending_refs import PendingSubmissions, arguments_of, rows_for_resume
+from .pending_refs import PendingSubmissions, arguments_of, is_self_contained_call, rows_for_resume
 from .rng_state import RngChanges
 from .state_store import store_of
 
@@ -79,6 +79,7 @@ class _Snapshot(Struct, gc=False):
     last_numbers: dict[bytes, int]
     late: list[tuple[bytes, list[int]]]
     timers: list[TimerRecord]
+    pending: list[Submission]
     call_count: int
     """The length of CallLog.unlogged at that time."""
 
@@ -126,6 +127,8 @@ class Checkpointer:
         self._snapshot: _Snapshot | None = None
         self._protected: set[ObjectId] | None = None
         """The objects of the last checkpoint, or None if no snapshot can follow that."""
+        self._sent: dict[int, Submission] = {}
+        """The unanswered calls of that checkpoint, by number."""
         self._takes_snapshots = not parts.log.is_replayed and SHARD_CODE not in spec.methods
         if self._takes_snapshots:
             parts.log.journal.before_append = self.watchdog.commit_if_lent
@@ -263,7 +266,6 @@ class Checkpointer:
         if (
             self._protected is None
             or log.interrupted
-            or outgoing.calls.pending
             or outgoing.attempts.earlier.is_changed
             or self._origin_key != (self._version, imported.changes)
             or (encoded := self.encode()) is None
@@ -273,19 +275,33 @@ class Checkpointer:
         refs = [*encoded.refs, *timer_refs, *self._deduplicator.refs()]
         if refs and not self._protected.issuperset(ref.id for ref in refs):
             return None
+        if (pending := self._still_pending(refs)) is None:
+            return None
         self._deduplicator.table.write_update()
         if len(stored_code.used) != log.archive.code.count:
             log.archive.write_code()
         self._changed_rng()
         mailbox, state = self._instance.mailbox, b"".join(encoded.parts)
         numbers = {**mailbox.last_numbers}
-        return _Snapshot(state, numbers, mailbox.late_numbers(), timers, len(log.unlogged))
+        return _Snapshot(state, numbers, mailbox.late_numbers(), timers, pending, len(log.unlogged))
+
+    def _still_pending(self, refs: list[Ref]) -> list[Submission] | None:
+        """Return the unanswered calls, or None unless the last checkpoint has what they need."""
+        if not (self._sent or self._outgoing.calls.pending):
+            return []
+        last, session = self._last, self._runtime.session
+        if last is None or last.outputs.next_number != session.tasks.next_number:
+            return None
+        with self._runtime.lock:
+            if not self._objects(refs) <= last.objects:
+                return None  # The journal must get the result of an answered call.
+            return [row for each, row in self._sent.items() if each in session.actors.by_number]
 
     def _write_snapshot(self) -> None:
         """Commit the calls of the snapshot, while a later one may be running (any thread)."""
         snapshot = self._snapshot
         assert snapshot is not None
-        header = self._header(None, [], snapshot.timers, None, late=snapshot.late)
+        header = self._header(None, snapshot.pending, snapshot.timers, None, late=snapshot.late)
         header = header._replace(last_numbers=snapshot.last_numbers, is_final=False)
         record = header.header() + snapshot.state
         self._log.journal.append(journal_reader.CHECKPOINT, record)
@@ -419,7 +435,9 @@ class Checkpointer:
         self._snapshot = self._protected = None
         self._unwritten_rng = b""
         store_of(self._instance.value).write_changes(journal, is_complete=moves_start)
-        if self._takes_snapshots and not pending and encoded.nbytes <= _SNAPSHOT_BYTES_MAX:
+        is_small = encoded.nbytes <= _SNAPSHOT_BYTES_MAX
+        if self._takes_snapshots and is_small and all(map(is_self_contained_call, pending)):
+            self._sent = {number_of(row.result): row for row in pending}
             self._protected = {ref.id for ref in refs}
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])

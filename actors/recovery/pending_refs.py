@@ -319,6 +319,11 @@ def arguments_of(rows: Iterable[Submission]) -> dict[ObjectId, list[ObjectRef[An
     }
 
 
+def is_self_contained_call(row: Submission) -> bool:
+    """Return whether a row is a call with an idempotency key that needs no object."""
+    return bool(row.call and idempotency_bytes_of(row.call.method)) and not row.inputs
+
+
 def _outlives_run(row: Submission) -> bool:
     """Return whether a row is a watch, or a call to a journaled actor."""
     if row.call is None:

@@ -77,4 +77,11 @@ TIMER_COMMITS = (
         "",
         _TESTS + "ended_timer",
     ),
+    Fault(
+        "group commit: a snapshot lacks the unanswered calls",
+        "actors/recovery/checkpointer.py",
+        "(None, snapshot.pending,",
+        "(None, [],",
+        _TESTS + "share_a_snapshot",
+    ),
 )

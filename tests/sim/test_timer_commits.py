@@ -39,9 +39,9 @@ class Alarm:
         return zray.get(self.held)
 
 
-def single(name, recovery="state"):
+def single(name, recovery="state", cls=Alarm):
     options = {"name": name, "recovery": recovery, "durable": True, "lifetime": "detached"}
-    return zray.remote(Alarm).options(**options).remote()
+    return zray.remote(cls).options(**options).remote()
 
 
 def key():
@@ -155,3 +155,36 @@ def test_an_unchanged_state_gets_the_result_of_its_ended_timer(cluster):
         cluster.sleep(10)
         zray.kill(alarm, no_restart=False)
         assert zray.get(alarm.results.remote(), timeout=10) == [7]
+
+
+class Sender(Alarm):
+    def send(self, target):
+        self.held = [target.ring.remote(7)]
+
+    def step(self, blocks):
+        self.rings.append(blocks)
+        if blocks and programs.note_once("blocked"):
+            programs.sleep(1000)
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+@scenario
+def test_calls_share_a_snapshot_after_an_outgoing_call(cluster, monkeypatch, is_answered):
+    head = cluster.start()
+    with cluster.driver(head):
+        sender, target = single("sender", cls=Sender), single("target")
+        zray.get([target.read.remote(), sender.step.remote(False)])
+        if not is_answered:
+            target.__ray_call__.remote(lambda _self: programs.await_note("restarted"))
+            cluster.sleep(1)
+        zray.get(sender.send.remote(target))
+        cluster.sleep(1)
+        checkpoints = spy(monkeypatch, Checkpointer, "_write")
+        steps = [sender.step.remote(each == COUNT) for each in range(COUNT + 1)]
+        zray.get(steps[:-1])
+        assert len(checkpoints) < COUNT / 4
+        cluster.kill(head)
+    cluster.notes.append("restarted")
+    with cluster.driver(cluster.restart(head)):
+        assert zray.get(zray.get_actor("sender").results.remote()) == [7]
+        assert zray.get(zray.get_actor("target").read.remote()) == [7]
