@@ -139,7 +139,9 @@ class Activations:
         else:
             timers, turn.may_park = self._timers, False
             self._set_state(key, state := state_in(key.packed, row))
+            first = self._session.tasks.next_number
             with store.refs.loading(key.slot, lambda each: timers.reference(key, each).ref) as refs:
+                store.loaded_numbers += min(len(refs), self._session.tasks.next_number - first)
                 key.value, key.stored = store.codec.decode(state), {**refs}
             turn.may_park = True
         turn.is_journaled, first = False, self._session.tasks.next_number

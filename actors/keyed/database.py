@@ -132,14 +132,16 @@ class StateDatabase:
 
     def read(self, key: bytes) -> bytes | None:
         """Return the value of a row. The key starts with its kind."""
-        if (has_kind := self._has_kind.get(kind := key[:1])) is None:
-            has_kind = self._has_kind[kind] = kind in (STATE, LONG_STATE) or any(self.scan(kind))
-        if not has_kind:
+        kind = key[: 2 if key[:1] == REFERENCES else 1]
+        if self._has_kind.get(kind) is False:
             return None
         try:
             self._verified_version()
             with self._environment.begin() as transaction:
                 stored: bytes | None = transaction.get(key)
+                if kind not in self._has_kind:
+                    cursor = transaction.cursor()
+                    self._has_kind[kind] = cursor.set_range(kind) and cursor.key().startswith(kind)
             return None if stored is None else _value_of(self._path, key, stored)
         except _FAILURES as error:
             raise self._error(error) from None

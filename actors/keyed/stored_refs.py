@@ -15,7 +15,6 @@ from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
-from zray import errors
 from zray.client import placeholders
 from zray.client.core_worker import CoreWorker
 from zray.protocol import knobs, outcome
@@ -41,8 +40,6 @@ class StoredRefs:
         self, runtime: CoreWorker, store: ShardStore, live: dict[ObjectId, list[Any]], actor: bytes
     ) -> None:
         self._runtime, self._store, self._live, self._actor = runtime, store, live, actor
-        self._has_lists: dict[bytes, bool] = {}
-        """Whether any row of each kind may have references. Most kinds need no lookup."""
 
     def needs(self, ref: Ref) -> bool:
         """Return False for the handle of an actor that is found without a reference."""
@@ -70,12 +67,7 @@ class StoredRefs:
         return bytes(renamed)
 
     def _listed(self, row: bytes) -> dict[ObjectId, bytes | None]:
-        if (kind := row[:1]) not in self._has_lists:
-            try:
-                self._has_lists[kind] = any(self._store.scan(REFERENCES + kind))
-            except errors.DurabilityError:  # A damaged row must fail only its own key.
-                self._has_lists[kind] = True
-        data = self._store.read(REFERENCES + row) if self._has_lists[kind] else None
+        data = self._store.read(REFERENCES + row)
         return {} if data is None else dict(unpackb(data))
 
     def store(self, row: bytes, refs: Mapping[ObjectId, Ref | bytes]) -> None:
@@ -92,7 +84,6 @@ class StoredRefs:
             if timer is None and new.get(name, b"") is not None:
                 self._count(name, -1, None)
         if new != old:
-            self._has_lists[row[:1]] = True
             self._store.put(REFERENCES + row, packb([*new.items()]) if new else None)
 
     def _count(self, name: ObjectId, added: int, ref: Ref | None) -> None:

@@ -190,7 +190,8 @@ class Checkpointer:
 
     def _outputs(self) -> Outputs:
         tracker, code = self._log.interactions, (self._version, imported.changes)
-        return Outputs(self._log.journal.end, tracker.tasks.next_number, tracker.unreplayable, code)
+        number = tracker.tasks.next_number - store_of(self._instance.value).loaded_numbers
+        return Outputs(self._log.journal.end, number, tracker.unreplayable, code)
 
     def _objects(self, refs: list[Ref]) -> set[tuple[ObjectId, bool]]:
         return {(ref.id, ref.key in self._runtime.results) for ref in refs}

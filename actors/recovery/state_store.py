@@ -17,6 +17,8 @@ class StateStore:
 
     has_changes = False
     """Whether the state outside the instance's attributes has changed since the last checkpoint."""
+    loaded_numbers = 0
+    """The count of the numbers that objects and timers have taken when that state was loaded."""
 
     def before_checkpoint(self) -> None:
         """Bring the instance's attributes up to date, because they are about to be pickled."""

@@ -65,14 +65,15 @@ def test_only_a_change_of_a_large_state_is_written(node, tmp_path, cls, is_key):
 
 class Small:
     def __init__(self, _key):
-        self.text = ""
+        self.text, self.total = "", 0
 
     def __zray_start__(self):
         self.calls = 0
 
     def count(self, size):
         self.text, self.calls = "x" * size, self.calls + 1
-        return self.calls
+        self.total += 1
+        return self.calls, self.total
 
 
 class Connected(Small):
@@ -87,4 +88,7 @@ class Connected(Small):
 def test_memory_bounds_the_idle_keys(node, tmp_path, cls, count, size, stays):
     keys = zray.KeyedActors(cls, name=tmp_path.name, shards=1)
     zray.get([keys[key].count.remote(size) for key in range(count)])
-    assert zray.get([keys[0].count.remote(0), keys[count - 1].count.remote(0)]) == [1 + stays, 2]
+    assert zray.get([keys[0].count.remote(0), keys[count - 1].count.remote(0)]) == [
+        (1 + stays, 2),
+        (2, 2),
+    ]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from tests.mutants.addresses import ADDRESSES
+from tests.mutants.callers import CALLERS
+from tests.mutants.commits import COMMITS
 from tests.mutants.driver_links import DRIVER_LINKS
 from tests.mutants.durable import DURABLE
 from tests.mutants.failover import HOMES
@@ -19,6 +21,7 @@ from tests.mutants.retried_calls import RETRIED_CALLS
 from tests.mutants.simulated import SIMULATED
 from tests.mutants.steps import STEPS
 from tests.mutants.submission import SUBMISSION
+from tests.mutants.timer_commits import TIMER_COMMITS
 from tests.mutants.toolkit import TOOLKIT
 from tests.mutants.transfers import TRANSFERS
 from tests.mutants.values import VALUES
@@ -289,4 +292,7 @@ FAULTS = (
     *JOURNAL_SAFETY,
     *FINGERPRINTS,
     *RETRIED_CALLS,
+    *CALLERS,
+    *COMMITS,
+    *TIMER_COMMITS,
 )

@@ -43,13 +43,6 @@ TIMER_COMMITS = (
         _TESTS + "into_a_row",
     ),
     Fault(
-        "stored references: the first list of a kind is not read",
-        "actors/keyed/stored_refs.py",
-        "            self._has_lists[row[:1]] = True\n",
-        "",
-        _TESTS + "leaves_no_row",
-    ),
-    Fault(
         "deduplication: the plain entry of a call to a key lacks that key",
         "actors/recovery/dedup_table.py",
         'packb((method, b"", 0, (result,)))',

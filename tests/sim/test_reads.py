@@ -10,7 +10,7 @@ from tests.sim import programs
 from tests.sim.crash_points import SHARD_POINTS
 from tests.sim.scenario import scenario
 from zray import errors
-from zray.actors.keyed import recent_rows
+from zray.actors.keyed import activations, recent_rows
 from zray.actors.recovery import checkpointer
 from zray.brokers.journals import journal_replication
 from zray.journal.durable_journal import DurableJournal
@@ -91,6 +91,22 @@ def test_reads_refusals_and_errors_sync_nothing(cluster, syncs, kind, options):
         assert not syncs
         assert zray.get(ann.book.remote("tea", -1))
         assert syncs
+
+
+def set_timer(self, own):
+    self.held = own.balance.options(after=3600).remote()
+
+
+@scenario
+def test_the_load_of_a_key_with_a_timer_syncs_nothing(cluster, monkeypatch, syncs):
+    monkeypatch.setattr(activations, "_ACTIVE_BYTES_MAX", 1)
+    with cluster.driver(cluster.start()):
+        keys = [account("key", key) for key in range(5)]
+        for each in keys:
+            run(each, set_timer, each)
+        syncs.clear()
+        assert [zray.get(each.balance.remote()) for each in keys * 2] == [0] * 10
+        assert not syncs
 
 
 def submit(_account):

@@ -378,3 +378,16 @@ def test_replies_wait_until_the_owner_node_has_recorded_the_copies(
     release()
     world.deliver()
     assert world.told == [(WORKER, messages.JournalAck(ACTOR, 1, 0, 0))]
+
+
+def test_only_a_later_part_answers_a_probe_and_a_replaced_node_gets_no_answer(world, tmp_path):
+    written(tmp_path, 1)
+    host = world.nodes[HOST]
+    host.on_journaled(WORKER, ACTOR, 1)
+    host.on_journaled(WORKER, ACTOR, 2, has_grown=False)
+    world.deliver()
+    assert [(ack.calls, ack.probe) for _worker, ack in world.told] == [(1, 1), (1, 2)]
+    world.host_of = HOME
+    host.on_journaled(WORKER, ACTOR, 3, has_grown=False)
+    world.deliver()
+    assert len(world.told) == 2
