@@ -31,18 +31,19 @@ from .key_random import KeyRandom
 from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .timers import KeyTimer, KeyTimers
-from .turn import REACTIVATE, ActiveKey, Turn
+from .turn import NOTHING_STORED, REACTIVATE, ActiveKey, Turn
 
 if TYPE_CHECKING:
     from .stored_refs import Ref
 
-_ACTIVE_BYTES_MAX = knobs.rebuilds(32 << 20, tiny=5 << 10)
-"""The memory for a shard's idle keys. A key counts with its stored state plus 2 KiB, or with at
+_ACTIVE_BYTES_MAX = knobs.rebuilds(32 << 20, tiny=6 << 10)
+"""The memory for a shard's idle keys. A key counts with its stored state plus 3 KiB, or with at
 least 16 KiB if it has transient objects, __getstate__ or __ray_shutdown__. The least recently used
 key leaves, and its next call loads it from its row."""
-_KEY_BYTES = 2 << 10
-_RESOURCE_BYTES = 14 << 10
+_KEY_BYTES = 3 << 10
+_RESOURCE_BYTES = 13 << 10
 """A transient object has no known size, and may hold a descriptor or a connection."""
+_NO_TRANSIENTS = Transient()
 _EVICTION_STEPS = knobs.tunes(4)
 """The keys that one activation tries to evict."""
 
@@ -92,7 +93,10 @@ class Activations:
             elif self.needs_last_turn(key):
                 self._queue.unload_in_turn(key)
             else:
+                activation = key.activation
                 self.unload(key)
+                if activation is not None:  # Its context refers to it, which is a cycle.
+                    activation.variables = self._hub.variables
                 del self.keys[key.packed]
 
     def _has_background_work(self, key: ActiveKey) -> bool:
@@ -142,7 +146,7 @@ class Activations:
             first = self._session.tasks.next_number
             with store.refs.loading(key.slot, lambda each: timers.reference(key, each).ref) as refs:
                 store.loaded_numbers += min(len(refs), self._session.tasks.next_number - first)
-                key.value, key.stored = store.codec.decode(state), {**refs}
+                key.value, key.stored = store.codec.decode(state), {**refs} or NOTHING_STORED
             turn.may_park = True
         turn.is_journaled, first = False, self._session.tasks.next_number
         try:
@@ -151,9 +155,11 @@ class Activations:
             turn.is_journaled, live = True, self._session.timers
             numbers = range(first, self._session.tasks.next_number)
             if numbers:
-                key.hook_timers += [
+                key.hook_timers += tuple(
                     n for n in numbers if (each := live.get(n)) and each.owner is key.info
-                ]
+                )
+        if not (key.transient.substitutes or key.transient.replaced):
+            key.transient = _NO_TRANSIENTS
         if _may_hold_resources(key.value, key.transient):
             key.nbytes_min = _RESOURCE_BYTES
             self._set_state(key, key.state)
@@ -172,11 +178,11 @@ class Activations:
         """Mark a turn's key if a timer from its start hook is pending, or else unmark it."""
         key, live = turn.key, self._session.timers
         ticks = [each.number for each in turn.members if each.client == self._session.process]
-        key.hook_timers = [
+        key.hook_timers = tuple(
             number
             for number in key.hook_timers
             if (timer := live.get(number)) and (timer.period_s or timer.tick not in ticks)
-        ]
+        )
         row, mark = HOOK_TIMER + key.slot, key.packed if key.hook_timers else None
         if self._store.read(row) != mark and (mark is None or version.in_use() >= 6):
             self._store.put(row, mark)
@@ -231,12 +237,13 @@ class Activations:
         return self._store.refs.with_stored_ids(state, encoded.refs, names) == key.state
 
     def _save_references(self, key: ActiveKey, encoded: EncodedState) -> None:
-        earlier, key.stored, stored = key.stored, {}, dict[bytes, "Ref | bytes"]()
+        earlier, stored = key.stored, dict[bytes, "Ref | bytes"]()
+        key.stored = held = dict[bytes, "Ref | KeyTimer"]()
         for ref in filter(self._store.refs.needs, encoded.refs):
             timer = self._session.timers.get(ref.key) or earlier.get(ref.id)
-            key.stored[ref.id] = stored[ref.id] = ref
+            held[ref.id] = stored[ref.id] = ref
             if isinstance(timer, KeyTimer) and timer.key == key.packed:
-                key.stored[ref.id] = timer
+                held[ref.id] = timer
                 if timer.result is not None:
                     stored[ref.id] = timer.result
                 elif timer.number in self._session.timers:
@@ -280,7 +287,7 @@ class Activations:
             key.activation.cancel_tasks(self._store.instance_class, key.value)
             key.activation = None
         self._set_state(key, None)
-        key.value, key.transient, key.stored, key.hook_timers = None, None, {}, []
+        key.value, key.transient, key.stored, key.hook_timers = None, None, NOTHING_STORED, ()
         if key.timers:
             self._timers.unload(key)
 

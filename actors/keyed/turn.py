@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -34,6 +35,8 @@ UNLOAD = "__zray_unload__"
 """The method of a turn that only ends an activation."""
 REACTIVATE = "__zray_reactivate__"
 """The method of a turn that only runs a key's start hook, for its timers."""
+NOTHING_STORED: Mapping[bytes, Any] = {}
+"""Most keys share this value, because thousands of them are in memory."""
 RESTARTS = ("", "")
 """The end of an activation that is no end of its key, so no watch learns of it."""
 
@@ -122,11 +125,11 @@ class ActiveKey:
         """The loaded instance as its row has it, or None for a new one."""
         self.nbytes = self.nbytes_min = 0
         """Its share of the shard's memory for states, and the least that it counts for."""
-        self.stored: dict[bytes, Ref | KeyTimer] = {}
+        self.stored: Mapping[bytes, Ref | KeyTimer] = NOTHING_STORED
         """The object or timer of each reference in that state, by its pickled id."""
         self.timers: dict[bytes, KeyTimer] = {}
         """Its stored timers that have a reference in this process."""
-        self.hook_timers: list[int] = []
+        self.hook_timers: tuple[int, ...] = ()
         """The timers that __zray_start__ has set. They are not stored, and keep the key active."""
 
     @property

@@ -398,6 +398,8 @@ class TurnRunner:
             replies = []
         if effects is None:
             self._commits.add_turn(replies)
+            if turn.end is not None:  # No call that a kill has ended may run again.
+                self._commits.require_checkpoint()
             return
         for target, number in effects.numbers:
             self._parts.outgoing.on_sent(target, number)

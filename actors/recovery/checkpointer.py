@@ -261,6 +261,15 @@ class Checkpointer:
         self._commits.record_delay(_now() - started_at)
         self.watchdog.lend()
 
+    def _allow_snapshots(
+        self, encoded: EncodedState, pending: list[Submission], refs: list[Ref]
+    ) -> None:
+        """Record what a new checkpoint protects, if snapshots can follow it."""
+        is_small = encoded.nbytes <= _SNAPSHOT_BYTES_MAX
+        if self._takes_snapshots and is_small and all(map(is_self_contained_call, pending)):
+            self._sent = {number_of(row.result): row for row in pending}
+            self._protected = {ref.id for ref in refs}
+
     def _take_snapshot(self) -> _Snapshot | None:
         """Return None if a checkpoint would have to protect more than the last one has."""
         log, outgoing = self._log, self._outgoing
@@ -283,6 +292,8 @@ class Checkpointer:
             log.archive.write_code()
         self._changed_rng()
         mailbox, state = self._instance.mailbox, b"".join(encoded.parts)
+        if self._last is not None and self._last.state != identity_of(encoded):
+            self._commits.require_checkpoint()
         numbers = {**mailbox.last_numbers}
         return _Snapshot(state, numbers, mailbox.late_numbers(), timers, pending, len(log.unlogged))
 
@@ -436,10 +447,7 @@ class Checkpointer:
         self._snapshot = self._protected = None
         self._unwritten_rng = b""
         store_of(self._instance.value).write_changes(journal, is_complete=moves_start)
-        is_small = encoded.nbytes <= _SNAPSHOT_BYTES_MAX
-        if self._takes_snapshots and is_small and all(map(is_self_contained_call, pending)):
-            self._sent = {number_of(row.result): row for row in pending}
-            self._protected = {ref.id for ref in refs}
+        self._allow_snapshots(encoded, pending, refs)
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])
         else:

@@ -13,9 +13,9 @@ continues across incarnations. It commits in one of two ways:
 One checkpoint commits all calls since the last one (group commit), and may_wait_for() decides
 whether it waits for one more. If that call blocks, commit_watchdog.py commits without it.
 
-If that checkpoint would equal the last one (last_checkpoint.py), its calls are *reads*. Their
-replies leave without it, behind those of the earlier calls. A crash makes a read run again only if
-its caller lacks the reply, and if no checkpoint has followed it.
+If each of its calls has left the state of the last one (last_checkpoint.py), they are *reads*.
+Their replies leave without it, behind those of the earlier calls. A crash makes a read run again
+only if its caller lacks the reply, and if no checkpoint has followed it.
 
 A reply stays *unconfirmed* until it has left the process. Each checkpoint has those replies, also
 those of reads, so that a caller which asks again after a crash gets the same ones.
@@ -48,7 +48,6 @@ from zray.journal.cells import (
     SENT,
 )
 from zray.protocol import knobs
-from zray.protocol.ids import TASK_NUMBER_MAX
 
 if TYPE_CHECKING:
     from zray.journal.checkpoints import Reply
@@ -159,8 +158,13 @@ class Commits:
             cells[DONE] = number
             self.send(replies)
         else:
-            self.is_dirty = True
-            self.withheld += replies
+            self._withhold(replies)
+
+    def _withhold(self, replies: Sequence[Reply]) -> None:
+        self.is_dirty = True
+        self.withheld += replies
+        if len(replies) > 1:  # Several results, or those of a batch, must all come from one run.
+            self._has_effects = True
 
     def skip(self, replies: Sequence[Reply] = (), *, is_logged: bool) -> None:
         """Finish the next call without running it, because it is cancelled or a duplicate."""
@@ -196,9 +200,8 @@ class Commits:
     def add_turn(self, replies: Sequence[Reply]) -> None:
         """Do as add() does for a turn that has sent nothing, and so may be a read."""
         self.running = self.completed = self.completed + 1
-        self.is_dirty = True
         self.unconfirmed += replies
-        self.withheld += replies
+        self._withhold(replies)
 
     def add_awaited(self, calls: Sequence[HeldCall]) -> None:
         """Do as add() does for the calls that an unfinished turn waits for."""
@@ -243,12 +246,14 @@ class Commits:
             self._outbox = [each for each in self._outbox if each.route.is_journaled]
         return ahead
 
+    def require_checkpoint(self) -> None:
+        """Write the dirty calls even if their changes add up to none. A crash could part them."""
+        self._has_effects = True
+
     @property
     def may_be_reads(self) -> bool:
-        """Whether the dirty calls could run again. Several results must all come from one run."""
-        if self._has_effects or not self.is_dirty:
-            return False
-        return all(number <= TASK_NUMBER_MAX for _client, number, _result, _flag in self.withheld)
+        """Whether any of the dirty calls could run again, if the state is the same."""
+        return self.is_dirty and not self._has_effects and self._interval == 1
 
     def on_reads(self) -> None:
         """Release the dirty calls, because the last checkpoint has the state that they leave."""

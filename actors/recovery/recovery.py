@@ -12,7 +12,7 @@ inputs. All three are in its *journal*, a memory-mapped file that outlives the w
   until the journal is on the disk (output_commit.py).
 - Checkpoints. Replay cannot repeat other interactions, such as the submission of a task, so a
   checkpoint precedes the reply of any call that has had one. Checkpoints also bound the time of a
-  replay (checkpointer.py). With recovery="state", every reply waits for one and nothing is
+  replay (checkpointer.py). With recovery="state", every change waits for one and nothing is
   replayed.
 - Restart. The new incarnation loads the latest checkpoint, replays the finished calls with their
   determinants and without their output, and then reruns the interrupted call before all others

@@ -82,7 +82,7 @@ def test_instances_that_leave_memory_agree_with_a_dict_through_crashes(carts):
     chance, expected = random.Random(0), {}
     for round_number in range(4):
         keys = [chance.randrange(6000) for _ in range(5000)] + ["y" * 500]
-        refs = [carts[key].add.remote(round_number) for key in keys]
+        refs = [carts[key].add.remote(bytes(12_000)) for key in keys]
         zray.kill(zray.get_actor(f"carts/{round_number % 2}"), no_restart=False)
         for key, count in zip(keys, get(refs), strict=True):
             expected[key] = expected.get(key, 0) + 1
@@ -105,7 +105,7 @@ def test_errors_leave_the_shard_running(carts):
 @pytest.mark.slow
 def test_references_in_an_instance_stay_alive(carts):
     get(carts["a"].keep.remote([zray.put(np.ones(100_000))]))
-    get([carts[key].add.remote(0) for key in range(6000)])
+    get([carts[key].add.remote(0) for key in range(24_000)])
     for index in range(2):
         zray.kill(zray.get_actor(f"carts/{index}"), no_restart=False)
     assert get(carts["a"].fetch.remote())[0].sum() == 100_000

@@ -306,7 +306,7 @@ def test_the_task_of_a_method_keeps_its_key_in_memory(make):
         asyncio.get_running_loop().create_task(later())
 
     get(keys["a"].run_async.remote(start))
-    get([keys[each].pid.remote() for each in range(5000)])
+    get([keys[each].pid.remote() for each in range(12_000)])
     gate.open.remote()
     wait_until(lambda: "sent" in get(keys["other"].add.remote(None)))
 

@@ -10,7 +10,7 @@ from tests.leases import DEFAULT_LEASE_S
 from zray.testing import Cluster
 
 _KEY_LIMITS = {
-    "actors.keyed.activations._ACTIVE_BYTES_MAX": 10 << 10,
+    "actors.keyed.activations._ACTIVE_BYTES_MAX": 12 << 10,
 }
 """A few more keys cause an eviction, but two keys stay in memory even with --limits."""
 

@@ -4,6 +4,13 @@ from tests.mutants.fault import Fault
 
 COMMITS = (
     Fault(
+        "shortcuts: calls that undo each other are reads",
+        "actors/recovery/checkpointer.py",
+        "self._commits.require_checkpoint()",
+        "pass",
+        "tests/sim/test_reads.py -k undo",
+    ),
+    Fault(
         "shortcuts: every call is written",
         "actors/recovery/checkpointer.py",
         "encoded is not None and self._is_redundant(encoded)",
@@ -41,8 +48,8 @@ COMMITS = (
     Fault(
         "shortcuts: several results are a read",
         "actors/recovery/commits.py",
-        "number <= TASK_NUMBER_MAX",
-        "True",
+        "len(replies) > 1",
+        "False",
         "tests/sim/test_reads.py -k would_show",
     ),
     Fault(

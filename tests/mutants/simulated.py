@@ -20,8 +20,8 @@ SIMULATED = (
     Fault(
         "simulated shards: a commit omits its replies, so a lost one is never sent again",
         "actors/recovery/commits.py",
-        "        self.is_dirty = True\n        self.unconfirmed += replies\n",
-        "        self.is_dirty = True\n",
+        "        self.unconfirmed += replies\n        self._withhold(replies)\n",
+        "        self._withhold(replies)\n",
         _BANK,
     ),
     Fault(

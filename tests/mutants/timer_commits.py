@@ -38,8 +38,8 @@ TIMER_COMMITS = (
     Fault(
         "stored references: the lists of an earlier incarnation are not read",
         "actors/keyed/stored_refs.py",
-        "any(self._store.scan(REFERENCES + kind))",
-        "False",
+        "self._store.read(REFERENCES + row)",
+        "None",
         _TESTS + "into_a_row",
     ),
     Fault(

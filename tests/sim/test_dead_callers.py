@@ -45,8 +45,9 @@ def kept():
             parts = instance.recovery.parts
             ids.update(parts.deduplicator.table.parents, parts.replies.recovered)
             ids.update(parts.attempts.earlier)
-        for key in worker.actors.shard.activations.keys.values() if worker.actors.shard else ():
-            ids.update(key.mailbox.last_numbers)
+        if shard := worker.actors.shard:
+            active = [key.mailbox for key in shard.activations.keys.values()]
+            ids.update(*(each.last_numbers for each in (*active, *shard.queue.spare_mailboxes)))
     return ids - {runtime.connection.process}
 
 

@@ -34,6 +34,15 @@ class Account:
         self.entries[name] = amount
         return True
 
+    def hold(self, value):
+        self.held = value
+
+    @zray.method(batch_size=2, batch_wait=1)
+    def hold_each(self, values):
+        for value in values:
+            self.held = value
+        return values
+
     def balance(self):
         return sum(self.entries.values())
 
@@ -141,6 +150,20 @@ def test_a_call_whose_repeat_would_show_is_written(cluster, monkeypatch, kind, o
             else:
                 zray.get(programs.call.options(max_retries=1).remote(read_in_task, ann))
         assert not reads
+
+
+@KINDS
+@pytest.mark.parametrize("method", ["hold", "hold_each"])
+@scenario
+def test_calls_that_undo_each_other_are_written(cluster, syncs, kind, method):
+    """A crash could otherwise repeat only one of them."""
+    with cluster.driver(cluster.start()):
+        ann = account(kind)
+        for _ in range(3):
+            syncs.clear()
+            refs = [ann.balance.remote()]  # The first call leaves alone.
+            zray.get(refs + [getattr(ann, method).remote(each) for each in (1, None)])
+            assert syncs
 
 
 def draw(_account):

@@ -12,6 +12,7 @@ parse_untrusted().
 """
 
 import struct
+import sys
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
@@ -62,6 +63,7 @@ _TAG_AT, _TAG_HEADER_AT = -TAG.size, -TAG.size - len(_TAG_HEADER)
 _CLIENT = CLIENT.encode()
 STAMP_BYTES = STAMP.encode()
 """A field without these bytes has no stamp."""
+_NO_OPTIONS: Mapping[str, Any] = {}
 _from_bytes = int.from_bytes
 
 ParentId = bytes
@@ -127,8 +129,11 @@ def _decode(field: MethodField) -> CallTarget:
     key, is_awaited = options.pop("key", None), options.pop(AWAITED, False)
     options.pop(SUBSCRIPTION, None)  # The messages of all subscriptions can share a batch.
     is_shared = options.pop(CLIENT, None) is None and key is None
-    method = field if is_shared else method_field(name, group, options)
-    return CallTarget(name, group, options, key, method, field, None, is_awaited)
+    if is_shared:
+        return CallTarget(name, group, options, None, field, field, None, is_awaited)
+    name = sys.intern(name)  # The cache has an entry for each key.
+    method = method_field(name, group, options)
+    return CallTarget(name, group, options or _NO_OPTIONS, key, method, field, None, is_awaited)
 
 
 @lru_cache(maxsize=knobs.memoized(256))
