@@ -12,13 +12,14 @@ import inspect
 import sys
 from collections.abc import Callable
 from functools import partial
+from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import knobs, version
 from zray.serialization.blob import PLAIN
-from zray.serialization.instance_state import EncodedState
+from zray.serialization.instance_state import EncodedState, is_reloaded
 from zray.serialization.routing_keys import unpack_key
 from zray.serialization.start_hook import Transient, run_start_hook
 
@@ -37,12 +38,13 @@ if TYPE_CHECKING:
     from .stored_refs import Ref
 
 _ACTIVE_BYTES_MAX = knobs.rebuilds(32 << 20, tiny=6 << 10)
-"""The memory for a shard's idle keys. A key counts with its stored state plus 3 KiB, or with at
-least 16 KiB if it has transient objects, __getstate__ or __ray_shutdown__. The least recently used
-key leaves, and its next call loads it from its row."""
-_KEY_BYTES = 3 << 10
-_RESOURCE_BYTES = 13 << 10
-"""A transient object has no known size, and may hold a descriptor or a connection."""
+"""The memory for a shard's idle keys, as estimated from their stored states. The least recently
+used key leaves, and its next call loads it from its row."""
+_KEY_BYTES = 2 << 10
+_RESOURCE_BYTES = 14 << 10
+"""An object that the state leaves out has no known size, and may hold a descriptor."""
+_UNPICKLED_RATIO = 10
+"""Small objects take this many times the size of their pickles."""
 _NO_TRANSIENTS = Transient()
 _EVICTION_STEPS = knobs.tunes(4)
 """The keys that one activation tries to evict."""
@@ -67,6 +69,8 @@ class Activations:
         self._context, self._session = dispatcher.context, dispatcher.context.runtime.session
         self._hub, self.keys = fibers.hub, queue.keys
         self._nbytes = 0
+        cls = store.instance_class
+        self._class_holds_resources = _has_reducer(cls) or hasattr(cls, "__ray_shutdown__")
 
     def find(self, packed: bytes) -> ActiveKey:
         """Return the record of a key. Its instance is loaded only in a turn."""
@@ -160,9 +164,8 @@ class Activations:
                 )
         if not (key.transient.substitutes or key.transient.replaced):
             key.transient = _NO_TRANSIENTS
-        if _may_hold_resources(key.value, key.transient):
-            key.nbytes_min = _RESOURCE_BYTES
-            self._set_state(key, key.state)
+        if self._class_holds_resources or _has_transient_objects(key.value, key.transient):
+            self._count_resources(key)
         if row is not None:  # After the hook, whose seed would start the sequence again.
             self._random.load(turn)
         self.on_loaded(turn)
@@ -211,9 +214,13 @@ class Activations:
                 f" can't be pickled: {error}"
             ) from error
 
-    def save(self, key: ActiveKey, encoded: EncodedState, *, has_ended_timer: bool) -> None:
+    def save(self, turn: Turn, encoded: EncodedState, *, has_ended_timer: bool) -> None:
         """Write the rows of a key's state. Its timers have been committed."""
-        store, state = self._store, b"".join(encoded.parts)
+        key, store, state = turn.key, self._store, b"".join(encoded.parts)
+        if encoded.kinds and not key.may_hold_resources and any(map(_has_reducer, encoded.kinds)):
+            self._count_resources(key)
+        if not turn.was_active and key.state and key.state != state:
+            key.state = state if is_reloaded(state, key.state) else key.state
         if encoded.refs or key.stored:
             if not has_ended_timer and self._is_unchanged(key, state, encoded):
                 return
@@ -251,8 +258,14 @@ class Activations:
         if stored or earlier:
             self._store.refs.store(key.slot, stored)
 
+    def _count_resources(self, key: ActiveKey) -> None:
+        key.may_hold_resources = True
+        self._set_state(key, key.state)
+
     def _set_state(self, key: ActiveKey, state: bytes | None) -> None:
-        nbytes = 0 if state is None else max(len(state), key.nbytes_min)
+        if 0 < (nbytes := len(state or b"")) < _RESOURCE_BYTES:
+            is_small = nbytes * _UNPICKLED_RATIO < _RESOURCE_BYTES and not key.may_hold_resources
+            nbytes = nbytes * _UNPICKLED_RATIO if is_small else _RESOURCE_BYTES
         self._nbytes += nbytes - key.nbytes
         key.state, key.nbytes = state, nbytes
 
@@ -292,10 +305,15 @@ class Activations:
             self._timers.unload(key)
 
 
-def _may_hold_resources(value: Any, transient: Transient) -> bool:
+def _has_transient_objects(value: Any, transient: Transient) -> bool:
     for name in (*transient.substitutes, *transient.replaced):
         each = getattr(value, name, None)  # None may become a client later.
         if each is None or type(each) not in PLAIN or sys.getsizeof(each) > _KEY_BYTES:
             return True
-    cls: Any = type(value)
-    return hasattr(value, "__ray_shutdown__") or cls.__getstate__ is not object.__getstate__
+    return False
+
+
+def _has_reducer(cls: type) -> bool:
+    """Return whether Python code decides what the pickle of an instance leaves out."""
+    names = ("__getstate__", "__reduce__", "__reduce_ex__")
+    return any(type(getattr(cls, name, None)) is FunctionType for name in names)

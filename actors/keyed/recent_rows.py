@@ -12,6 +12,9 @@ Rows = dict[bytes, bytes | None]
 
 _FLUSH_BYTES = knobs.tunes(256 << 10, tiny=1)
 """The size of a shard's recent rows at which they move to its database. All calls wait for that."""
+_FIRST_FLUSH_BYTES = 16 << 10
+"""A new shard moves its rows sooner, or a small one would never do so. Damage costs only one row in
+the database, but all later records in the journal."""
 _PAGE_BYTES, _ENTRY_BYTES = 4096, 24
 
 
@@ -76,14 +79,14 @@ class RecentRows:
         self._logged_bytes += sum(map(len, filter(None, rows.values()))) + _ENTRY_BYTES * len(rows)
         return rows
 
-    @property
-    def is_flush_due(self) -> bool:
-        """Whether the rows are many, or checkpoints have written more than their move will.
+    def is_flush_due(self, generation: int) -> bool:
+        """Return whether the rows are many, or checkpoints have written more than their move will.
 
         The second is the ski-rental rule. The database writes about a page for each row.
         """
         count = len(self.rows)
-        if self.nbytes + _ENTRY_BYTES * count >= _FLUSH_BYTES and self._checkpoints > 1:
+        flush_bytes = min(_FLUSH_BYTES, _FIRST_FLUSH_BYTES * generation)
+        if self.nbytes + _ENTRY_BYTES * count >= flush_bytes and self._checkpoints > 1:
             return True
         return bool(count) and self._logged_bytes >= max(
             _FLUSH_BYTES, self.nbytes + _PAGE_BYTES * count

@@ -119,7 +119,8 @@ class ShardStore(StateStore):
 
     def after_checkpoint(self, sync: Callable[[], None], /) -> None:
         """Move the recent rows to the database if that is due."""
-        if not self._recent.is_flush_due:
+        assert self.anchor.version is not None
+        if not self._recent.is_flush_due(self.anchor.version.generation):
             return
         if get_ident() != self._thread:
             return  # The watchdog commits, and the running turn may be reading the rows.

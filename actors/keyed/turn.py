@@ -106,7 +106,7 @@ class ActiveKey:
     __slots__ = (
         *("hook_timers", "local", "mailbox", "packed", "info", "slot", "state", "stored"),
         *("activation", "last_awaited", "timers", "transient", "turn", "value"),
-        *("nbytes", "nbytes_min"),
+        *("nbytes", "may_hold_resources"),
     )
 
     def __init__(self, packed: bytes, slot: bytes, mailbox: Mailbox, info: ExecutionInfo) -> None:
@@ -123,8 +123,9 @@ class ActiveKey:
         """None until the instance is loaded and its __zray_start__ has returned."""
         self.state: bytes | None = None
         """The loaded instance as its row has it, or None for a new one."""
-        self.nbytes = self.nbytes_min = 0
-        """Its share of the shard's memory for states, and the least that it counts for."""
+        self.nbytes = 0
+        """The estimated memory of its instance."""
+        self.may_hold_resources = False
         self.stored: Mapping[bytes, Ref | KeyTimer] = NOTHING_STORED
         """The object or timer of each reference in that state, by its pickled id."""
         self.timers: dict[bytes, KeyTimer] = {}

@@ -354,7 +354,7 @@ class TurnRunner:
         key, effects = turn.key, turn.effects
         if encoded is not None:
             ended = bool(effects and effects.timers and self._timers.commit(key, effects.timers))
-            self._activations.save(key, encoded, has_ended_timer=ended)
+            self._activations.save(turn, encoded, has_ended_timer=ended)
             self._random.save(turn)
             if turn.end is None:
                 if key.hook_timers:

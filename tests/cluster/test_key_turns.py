@@ -18,7 +18,7 @@ from zray import errors
 
 pytestmark = pytest.mark.slow
 
-ACTIVE_MAX = 11_000
+ACTIVE_MAX = 12_000
 
 
 def get(refs):

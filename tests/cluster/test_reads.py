@@ -76,6 +76,17 @@ class Small:
         return self.calls, self.total
 
 
+class Client:
+    def __reduce__(self):
+        return Client, ()
+
+
+class Wrapping(Small):
+    def __init__(self, key):
+        super().__init__(key)
+        self.client = Client()
+
+
 class Connected(Small):
     def __zray_start__(self):
         self.calls, self.client = 0, threading.Lock()
@@ -83,7 +94,12 @@ class Connected(Small):
 
 @pytest.mark.parametrize(
     ("cls", "count", "size", "stays"),
-    [(Small, 6000, 0, True), (Small, 50, 1 << 20, False), (Connected, 2200, 0, False)],
+    [
+        (Small, 6000, 0, True),
+        (Small, 50, 1 << 20, False),
+        (Connected, 2200, 0, False),
+        (Wrapping, 2200, 0, False),
+    ],
 )
 def test_memory_bounds_the_idle_keys(node, tmp_path, cls, count, size, stays):
     keys = zray.KeyedActors(cls, name=tmp_path.name, shards=1)

@@ -4,6 +4,20 @@ from tests.mutants.fault import Fault
 
 COMMITS = (
     Fault(
+        "shortcuts: any loaded state with a set is unchanged",
+        "zray/serialization/instance_state.py",
+        " and _dump_built_in(_load_built_in(stored)) == state",
+        "",
+        "tests/sim/test_reads.py -k reorders",
+    ),
+    Fault(
+        "shortcuts: a reordered set is a change",
+        "zray/serialization/instance_state.py",
+        "return has_sets and",
+        "return False and",
+        "tests/sim/test_reads.py -k reorders",
+    ),
+    Fault(
         "shortcuts: calls that undo each other are reads",
         "actors/recovery/checkpointer.py",
         "self._commits.require_checkpoint()",
@@ -188,7 +202,7 @@ COMMITS = (
     Fault(
         "shortcuts: keys with resources count as small",
         "actors/keyed/activations.py",
-        "key.nbytes_min = _RESOURCE_BYTES",
+        "key.may_hold_resources = True",
         "pass",
         "tests/cluster/test_reads.py -k idle_keys",
     ),
@@ -209,8 +223,8 @@ COMMITS = (
     Fault(
         "shortcuts: the last state selects the encoding",
         "zray/serialization/instance_state.py",
-        "self.has_reduced |= kind is not _NewInstance",
-        "self.has_reduced = True",
+        " - {_NewInstance}",
+        "",
         "tests/zray/serialization/test_built_in_states.py",
     ),
 )

@@ -118,6 +118,19 @@ def test_the_load_of_a_key_with_a_timer_syncs_nothing(cluster, monkeypatch, sync
         assert not syncs
 
 
+@scenario
+def test_a_load_that_reorders_a_set_is_no_change(cluster, monkeypatch, syncs):
+    monkeypatch.setattr(activations, "_ACTIVE_BYTES_MAX", 1)
+    with cluster.driver(cluster.start()):
+        keys = [account("key", key) for key in range(5)]
+        for value in ({7, 15}, {7, 23}):  # Each pair collides, and each load swaps it.
+            for each in keys:
+                zray.get(each.hold.remote(value))
+            syncs.clear()
+            assert [run(each, vars)["held"] for each in keys * 2] == [value] * 10
+            assert not syncs
+
+
 def submit(_account):
     programs.call.remote(int)
 

@@ -21,7 +21,7 @@ import io
 import pickle
 import struct
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from enum import Enum
 from functools import cache, partial
 from types import FunctionType, MethodType, SimpleNamespace
@@ -62,6 +62,8 @@ class EncodedState(Struct, frozen=True):
     refs: tuple[Any, ...] = ()
     has_graph: bool = False
     """Whether a tensor's autograd graph was left out."""
+    kinds: Collection[type] = ()
+    """The types in it, except the built-in scalars and containers."""
 
 
 # Stored checkpoints name these four functions. _Unpickler replaces them.
@@ -111,7 +113,8 @@ class _BuiltInPickler(pickle.Pickler):
 
     def __init__(self) -> None:
         self.parts: list[bytes] = []
-        super().__init__(SimpleNamespace(write=self.parts.append), 5)
+        file: Any = SimpleNamespace(write=self.parts.append)
+        super().__init__(file, 5)
 
     def reducer_override(self, _value: Any) -> Any:
         raise _NotBuiltInError
@@ -139,6 +142,22 @@ def _dump_built_in(state: Any) -> bytes | None:
         pickler.clear_memo()
         _idle_picklers.append(pickler)
     return data
+
+
+def _load_built_in(encoded: bytes | memoryview) -> Any:
+    body = memoryview(encoded)[len(_BUILT_IN_HEAD) : -len(_BUILT_IN_TAIL)]
+    return pickle.loads(b"".join((body, pickle.STOP)))
+
+
+def is_reloaded(state: bytes, stored: bytes) -> bool:
+    """Return whether a load alone has turned a stored state into this one, by reordering sets.
+
+    The check repeats that load, so it covers only built-in types, which run no user code.
+    """
+    if len(state) != len(stored) or not stored.startswith(_BUILT_IN_HEAD):
+        return False
+    has_sets = pickle.EMPTY_SET in stored or pickle.FROZENSET in stored
+    return has_sets and _dump_built_in(_load_built_in(stored)) == state
 
 
 class StateCodec:
@@ -187,7 +206,7 @@ class StateCodec:
         try:
             reduced = value.__reduce_ex__(5)
             if type(reduced) is not tuple or reduced[0] is not _NEW:
-                return self._dump((value,), None, refs)[0]  # The class has a custom reduction.
+                return self._dump((value,), None, refs)  # The class has a custom reduction.
             arguments, (state, items, pairs) = reduced[1][1:], (reduced + (None,) * 3)[2:5]
             if transient:
                 state = _without(state, transient)
@@ -195,7 +214,8 @@ class StateCodec:
             data = _dump_built_in(state) if may_be_built_in and not self._needed_reducers else None
             if data is None:
                 content = (_NewInstance(arguments), state, [*(items or ())], [*(pairs or ())])
-                encoded, self._needed_reducers = self._dump(content, value, refs)
+                encoded = self._dump(content, value, refs)
+                self._needed_reducers = bool(encoded.kinds)
                 if self._needed_reducers or not (
                     may_be_built_in and (data := _dump_built_in(state))
                 ):
@@ -206,8 +226,7 @@ class StateCodec:
         finally:
             contained_refs.stop(refs)
 
-    def _dump(self, content: Any, instance: Any, refs: list[Any]) -> tuple[EncodedState, bool]:
-        """Return an encoded value, and whether it has more than built-in types."""
+    def _dump(self, content: Any, instance: Any, refs: list[Any]) -> EncodedState:
         install_tensor_reducer()
         file, table = io.BytesIO(), aliasing.MemoryTable()
         pickler = _pickler()(file, self, instance, table, refs)
@@ -215,15 +234,14 @@ class StateCodec:
         description, regions = table.finish()
         head, body = pickle.dumps(description, 5), file.getvalue()
         parts = [_HEADER.pack(_TAG, len(head), len(body)) + head, body, *regions]
-        return EncodedState(
-            parts, sum(map(len, parts)), (*refs,), table.has_graph
-        ), pickler.has_reduced
+        kinds = pickler.kinds - {_NewInstance}
+        return EncodedState(parts, sum(map(len, parts)), (*refs,), table.has_graph, kinds)
 
     def dumps(self, value: Any, instance: Any = None) -> EncodedState:
         """Encode any value, or raise SerializationError. `instance` is left out of it."""
         refs = contained_refs.start()
         try:
-            return self._dump(value, instance, refs)[0]
+            return self._dump(value, instance, refs)
         except Exception as error:
             if instance is not None:  # The search for the member at fault is slow.
                 raise SerializationError(str(error)) from error
@@ -248,9 +266,7 @@ class StateCodec:
         """
         if encoded[: len(_BUILT_IN_HEAD)] == _BUILT_IN_HEAD:
             cls: Any = self.cls
-            body = memoryview(encoded)[len(_BUILT_IN_HEAD) : -len(_BUILT_IN_TAIL)]
-            state = pickle.loads(b"".join((body, pickle.STOP)))
-            return build_instance((cls.__new__(cls), state, (), ()))
+            return build_instance((cls.__new__(cls), _load_built_in(encoded), (), ()))
         tag = bytes(encoded[:2])
         if tag not in (_TAG, _TAG_1):
             return build_instance(self._load(encoded))
@@ -289,8 +305,6 @@ def _pickler() -> Any:
     base: Any = by_value_pickler()
 
     class StatePickler(base):  # type: ignore[misc]
-        has_reduced = False
-
         def __init__(
             self,
             file: io.BytesIO,
@@ -302,7 +316,9 @@ def _pickler() -> Any:
             super().__init__(file, protocol=5)
             self.codec, self.instance, self.table, self.refs = codec, instance, table, refs
             self.array_type = getattr(sys.modules.get("numpy"), "ndarray", None)
-            self.torch: Any = sys.modules.get("torch")
+            self.torch: Any = sys.modules.get("torch")  # Another thread may be importing it.
+            self.tensor_type: Any = getattr(self.torch, "Tensor", ())
+            self.kinds: set[type] = set()
             self.unsearched = [codec.cls]
             """The classes so far whose sentinels are not in `sentinels` yet."""
 
@@ -318,10 +334,10 @@ def _pickler() -> Any:
             kind = type(value)
             if kind is FunctionType and value in _LOADERS:
                 return NotImplemented
-            self.has_reduced |= kind is not _NewInstance
+            self.kinds.add(kind)
             if kind is self.array_type:
                 return self.table.reduce_array(value)
-            if self.torch is not None and issubclass(kind, self.torch.Tensor):
+            if issubclass(kind, self.tensor_type):
                 return self.table.reduce_tensor(value, self.torch)
             if value is self.instance:
                 return _own_instance, ()

@@ -31,6 +31,7 @@ from ...values import ValueIO
 from .. import recorded_clocks, rng_state
 from ..attempts import Attempts, AttemptTable, call_id_of
 from ..checksums import checksum_of, checksum_of_error
+from ..state_store import restore_rows
 from ..step_table import CANCELLED
 from ..step_values import decode_outcome, name_of_step
 
@@ -121,6 +122,7 @@ class Stepper:
             self.value = legacy_checkpoint.restore_instance(version.cls, segment.state)
         else:
             self.value = version.decode(segment.state)
+            restore_rows(self.value, segment.rows)
             if segment.calls:
                 run_start_hook(self.value)
         if segment.rng_state:

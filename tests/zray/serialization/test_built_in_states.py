@@ -1,7 +1,9 @@
 """Compares the codec's fast path for states of built-in types with its general path."""
 
+import sys
 from collections import OrderedDict
 from decimal import Decimal
+from types import ModuleType
 
 import pytest
 
@@ -57,3 +59,10 @@ def test_the_bytes_do_not_depend_on_the_state_before(name):
         encode(codec, earlier)
         encodings.add(encode(codec, VALUES[name]))
     assert len(encodings) == 1
+
+
+@pytest.mark.parametrize("name", ["torch", "numpy", "pandas"])
+def test_a_state_is_saved_while_another_thread_imports_a_library(monkeypatch, name):
+    monkeypatch.setitem(sys.modules, name, ModuleType(name))
+    codec = StateCodec(Holder)
+    assert codec.decode(encode(codec, Decimal(1))).value == 1
