@@ -70,7 +70,8 @@ class Activations:
         self._hub, self.keys = fibers.hub, queue.keys
         self._nbytes = 0
         cls = store.instance_class
-        self._class_holds_resources = _has_reducer(cls) or hasattr(cls, "__ray_shutdown__")
+        self._has_resources = _has_reducer(cls) or hasattr(cls, "__ray_shutdown__")
+        """Whether any key has had objects that its state leaves out."""
 
     def find(self, packed: bytes) -> ActiveKey:
         """Return the record of a key. Its instance is loaded only in a turn."""
@@ -164,8 +165,7 @@ class Activations:
                 )
         if not (key.transient.substitutes or key.transient.replaced):
             key.transient = _NO_TRANSIENTS
-        if self._class_holds_resources or _has_transient_objects(key.value, key.transient):
-            self._count_resources(key)
+        self._has_resources |= _has_transient_objects(key.value, key.transient)
         if row is not None:  # After the hook, whose seed would start the sequence again.
             self._random.load(turn)
         self.on_loaded(turn)
@@ -217,8 +217,8 @@ class Activations:
     def save(self, turn: Turn, encoded: EncodedState, *, has_ended_timer: bool) -> None:
         """Write the rows of a key's state. Its timers have been committed."""
         key, store, state = turn.key, self._store, b"".join(encoded.parts)
-        if encoded.kinds and not key.may_hold_resources and any(map(_has_reducer, encoded.kinds)):
-            self._count_resources(key)
+        if encoded.kinds and not self._has_resources:
+            self._has_resources = any(map(_has_reducer, encoded.kinds))
         if not turn.was_active and key.state and key.state != state:
             key.state = state if is_reloaded(state, key.state) else key.state
         if encoded.refs or key.stored:
@@ -258,13 +258,9 @@ class Activations:
         if stored or earlier:
             self._store.refs.store(key.slot, stored)
 
-    def _count_resources(self, key: ActiveKey) -> None:
-        key.may_hold_resources = True
-        self._set_state(key, key.state)
-
     def _set_state(self, key: ActiveKey, state: bytes | None) -> None:
         if 0 < (nbytes := len(state or b"")) < _RESOURCE_BYTES:
-            is_small = nbytes * _UNPICKLED_RATIO < _RESOURCE_BYTES and not key.may_hold_resources
+            is_small = nbytes * _UNPICKLED_RATIO < _RESOURCE_BYTES and not self._has_resources
             nbytes = nbytes * _UNPICKLED_RATIO if is_small else _RESOURCE_BYTES
         self._nbytes += nbytes - key.nbytes
         key.state, key.nbytes = state, nbytes

@@ -106,7 +106,7 @@ class ActiveKey:
     __slots__ = (
         *("hook_timers", "local", "mailbox", "packed", "info", "slot", "state", "stored"),
         *("activation", "last_awaited", "timers", "transient", "turn", "value"),
-        *("nbytes", "may_hold_resources"),
+        "nbytes",
     )
 
     def __init__(self, packed: bytes, slot: bytes, mailbox: Mailbox, info: ExecutionInfo) -> None:
@@ -125,7 +125,6 @@ class ActiveKey:
         """The loaded instance as its row has it, or None for a new one."""
         self.nbytes = 0
         """The estimated memory of its instance."""
-        self.may_hold_resources = False
         self.stored: Mapping[bytes, Ref | KeyTimer] = NOTHING_STORED
         """The object or timer of each reference in that state, by its pickled id."""
         self.timers: dict[bytes, KeyTimer] = {}

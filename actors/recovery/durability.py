@@ -20,6 +20,7 @@ from zray.journal.output_hold import OutputHold
 from zray.protocol import messages, outcome
 from zray.protocol.codec import encode
 from zray.protocol.end_reasons import CRASHED
+from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.specs import DurableSpec
 from zray.serialization.exceptions import encode_exception
 
@@ -57,7 +58,8 @@ class Durability:
                 context.load_failed(error)
             raise
         self.journal.on_full = self._on_full
-        self.journal.syncs_running = instance.spec.recovery != "state"
+        self._is_replayed = instance.spec.recovery != "state"
+        self._synced_number = 0
         hooks, variables = context.runtime.hooks, context.runtime.job.env_vars
         gate = hooks.before_send
         self._gate = hooks.before_send = gate if isinstance(gate, SyncGate) else SyncGate()
@@ -127,8 +129,15 @@ class Durability:
         self._gate.unsynced.pop(self, None)
 
     def sync(self) -> None:
+        # The start of a read needs no sync. A single actor's call that has submitted work does, so
+        # that nothing leaves an actor whose disk has failed. A shard commits before such an output.
+        number = self._context.runtime.session.tasks.next_number
+        has_submitted = (
+            number != self._synced_number and SHARD_CODE not in self._instance.spec.methods
+        )
+        self._synced_number = number
         try:
-            self.journal.sync()
+            self.journal.sync(with_running=self._is_replayed or has_submitted)
         except OSError as error:
             self.abort(f"{self.journal.path} could not be synced ({error})")
 

@@ -132,8 +132,8 @@ COMMITS = (
     Fault(
         "shortcuts: the running call alone needs a sync",
         "actors/recovery/durability.py",
-        'instance.spec.recovery != "state"',
-        "True",
+        "with_running=self._is_replayed or has_submitted",
+        "with_running=True",
         "tests/sim/test_reads.py -k sync_nothing",
     ),
     Fault(
@@ -202,8 +202,8 @@ COMMITS = (
     Fault(
         "shortcuts: keys with resources count as small",
         "actors/keyed/activations.py",
-        "key.may_hold_resources = True",
-        "pass",
+        "_BYTES and not self._has_resources",
+        "_BYTES",
         "tests/cluster/test_reads.py -k idle_keys",
     ),
     Fault(

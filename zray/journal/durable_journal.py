@@ -134,8 +134,6 @@ class DurableJournal(Journal):
     magic = DURABLE_MAGIC
     sync_s = 0.0
     """The duration of the last sync."""
-    syncs_running = True
-    """Whether a change of the RUNNING cell alone needs a sync. Only a replay depends on it."""
 
     def __init__(
         self,
@@ -170,8 +168,10 @@ class DurableJournal(Journal):
         for _at in _SLOTS:  # No slot may keep a seal whose records were cut off.
             self._seal()
 
-    def sync(self) -> None:
+    def sync(self, *, with_running: bool = True) -> None:
         """Make everything that the journal has so far survive a power cut (any thread).
+
+        Without `with_running`, a change of the RUNNING cell alone is not worth a sync.
 
         Raises:
             OSError: the sync has failed, now or earlier. Nothing may be acknowledged any more.
@@ -181,7 +181,7 @@ class DurableJournal(Journal):
                 raise self._failure
             if self._descriptor >= 0 and self._previous is None:
                 cells = self.cells
-                running = cells[RUNNING] if self.syncs_running else self._synced[2]
+                running = cells[RUNNING] if with_running else self._synced[2]
                 if self._synced != (cells[END], cells[DONE], running):
                     self._seal()
                     self._report_commit()
