@@ -36,7 +36,7 @@ A message costs system calls and a wakeup however many calls it has, so smaller 
 - A group divides the calls among its members, and each durable member has its own commits.
 - A call to another node passes through two nodes and their encrypted link.
 - A topic's message has no reply, so that row has two calls for each request.
-- A durable actor pickles its state and syncs its journal once for all calls that have arrived."""
+- A durable actor pickles its state after each call, and syncs once for all that have arrived."""
 _SESSION: dict[str, Any] = {"namespace": "default", "log_to_driver": False}
 
 Paths = dict[tuple[str, str], Request]
