@@ -196,7 +196,9 @@ class JournalReplication:
         """Handle JOURNALED: replicate the new part of a journal."""
         if (replica := self._replicas.get(actor)) is None:
             replica = self._replicas[actor] = _Replica(self._new_cursor(actor))
-        replica.worker, replica.probe, replica.is_requested = worker, probe, True
+        replica.worker, replica.probe = worker, probe
+        # The worker asks again after an older acknowledgement. Another probe would repeat that.
+        replica.is_requested |= replica.in_flight is None or replica.sent_probe != probe
         replica.is_dirty |= has_grown
         self._send_next_part(actor, replica)
 

@@ -286,6 +286,7 @@ def test_the_answer_to_an_earlier_probe_releases_no_later_read(cluster, kind):
     with cluster.driver(here):
         ann = account(kind, **ON_SLOT)
         assert [zray.get(ann.balance.remote()) for _ in range(3)] == [0] * 3
+        cluster.sleep(1)  # No other part may be in flight.
         cluster.partition(replica, here, one_way=True)
         early = ann.balance.remote()
         cluster.sleep(0.1)

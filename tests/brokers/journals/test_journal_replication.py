@@ -391,3 +391,12 @@ def test_only_a_later_part_answers_a_probe_and_a_replaced_node_gets_no_answer(wo
     host.on_journaled(WORKER, ACTOR, 3, has_grown=False)
     world.deliver()
     assert len(world.told) == 2
+
+
+def test_a_repeated_request_sends_no_second_probe(world, tmp_path):
+    written(tmp_path, 1)
+    for probe in (1, 2):
+        for _ in range(2):
+            world.nodes[HOST].on_journaled(WORKER, ACTOR, probe, has_grown=False)
+        world.deliver()
+    assert [ack.probe for _worker, ack in world.told] == [1, 2]
