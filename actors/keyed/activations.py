@@ -79,8 +79,7 @@ class Activations:
         if key is not None:
             self.keys.move_to_end(packed)
             return key
-        if self._is_full():
-            self.evict()
+        self.evict()
         key = self.keys[packed] = self._new_key(packed)
         return key
 

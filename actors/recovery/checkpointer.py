@@ -173,8 +173,8 @@ class Checkpointer:
         if (
             last is None
             or store_of(self._instance.value).has_changes
-            or last.state != identity_of(encoded)
             or not self._commits.may_be_reads
+            or last.state != identity_of(encoded)
             or self._outgoing.attempts.earlier.is_changed
             or (self._takes_snapshots and self._changed_rng())  # A shard's rows have its keys'.
         ):
@@ -292,7 +292,7 @@ class Checkpointer:
             log.archive.write_code()
         self._changed_rng()
         mailbox, state = self._instance.mailbox, b"".join(encoded.parts)
-        if self._last is not None and self._last.state != identity_of(encoded):
+        if self._last and self._commits.may_be_reads and self._last.state != identity_of(encoded):
             self._commits.require_checkpoint()
         numbers = {**mailbox.last_numbers}
         return _Snapshot(state, numbers, mailbox.late_numbers(), timers, pending, len(log.unlogged))
