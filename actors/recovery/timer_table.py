@@ -206,6 +206,8 @@ class TimerTable:
                 self._fire_one(*tick)
             except Exception as error:  # A payload that does not load must stop no other timer.
                 failures.append(error)
+        for failure in failures[1:]:
+            self._context.report_failure(f"a timer of {self._instance.class_name}", failure)
         if failures:
             raise failures[0]
 

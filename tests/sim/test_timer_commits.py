@@ -6,6 +6,7 @@ import zray
 from tests.sim import programs
 from tests.sim.scenario import scenario
 from zray.actors.keyed.shard_store import ShardStore
+from zray.actors.process.worker_process import WorkerProcess
 from zray.actors.recovery.checkpointer import Checkpointer
 
 pytestmark = pytest.mark.sim
@@ -26,7 +27,7 @@ class Alarm:
         self.held = [target.ring.options(after=after_s).remote(each) for each in values]
 
     def set_unloadable(self, target):
-        self.set(target, [0, Unloadable(), 2])
+        self.set(target, [0, Unloadable(), Unloadable(), 2])
 
     def ring(self, value):
         self.rings.append(value)
@@ -82,11 +83,13 @@ def test_timers_that_share_a_call_fire_once_in_order_after_a_crash(cluster, reco
 
 
 @scenario
-def test_a_timer_that_does_not_load_stops_no_other(cluster):
+def test_a_timer_that_does_not_load_stops_no_other(cluster, monkeypatch):
     with cluster.driver(cluster.start()):
         alarm = single("alarm")
+        reports = spy(monkeypatch, WorkerProcess, "report_failure")
         zray.get(alarm.set_unloadable.remote(alarm))
         cluster.run_until(lambda: zray.get(alarm.read.remote()) == [0, 2])
+        assert len(reports) == 1  # The shared call raises the other error.
 
 
 @scenario
