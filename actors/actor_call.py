@@ -23,6 +23,15 @@ class Stamp(NamedTuple):
     published_at: float
 
 
+class ReadReply(NamedTuple):
+    """A reply that no journal may have, so that its call may run again after a crash."""
+
+    client: bytes
+    number: int
+    outcome: bytes
+    is_special: bool
+
+
 class ActorCall(Struct, eq=False):
     """A received actor call. The fields from `actor` to `deadline` are those of MethodCall."""
 

@@ -14,7 +14,7 @@ from typing import Any
 from zray.client.core_worker import CoreWorker
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import knobs, messages, outcome
-from zray.protocol.codec import encode_unbounded
+from zray.protocol.codec import encode_unbounded, kind_of
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import (
     CALLS_MAX,
@@ -28,6 +28,7 @@ from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.rows import Report
 from zray.session.outbox import RPC_STREAM, QueuedMessage
 
+from .actor_call import ReadReply
 from .kept_calls import ANSWERED, KeptCallers
 from .reply_cache import ReplyCache
 from .work_queue import TaskRange
@@ -51,6 +52,7 @@ _DIED = -2
 _STREAMS_BYTES_MAX = knobs.waits(8 << 20, tiny=256)
 """While a consumer has this much to read, each of its generators waits after every item. Many
 streams of one stopped process would otherwise stop the worker for all callers."""
+_REPLIES = kind_of(messages.Replies)
 _first_of = itemgetter(0)
 _SEPARATE_BYTES_MIN = 4 * 1024
 _SEPARATE_MAX = knobs.tunes(512, tiny=1)
@@ -152,10 +154,13 @@ class ResultBatcher:
             if len(unsent) == 1 and len(unsent[0]) == 4:
                 client, number, result, special = unsent[0]
                 payloads: tuple[bytes, ...] = ()
+                reads = (number,) if type(unsent[0]) is ReadReply else ()
                 if len(result) < _SEPARATE_BYTES_MIN:
-                    header = encode_unbounded(messages.Replies([number], [result], special))
+                    header = _replies_header([number], [result], special, reads)
                 else:
-                    row = _replies_message(client, [number], [result], special, node=self._node)
+                    row = _replies_message(
+                        client, [number], [result], special, reads, node=self._node
+                    )
                     _client, header, payloads = row
                 if client in self._remote_calls:
                     self.reply_cache.record_sent(client, (number,), (result,))
@@ -184,7 +189,8 @@ class ResultBatcher:
             self.delay_s = self._delay_min_s
             if self._remote_calls:
                 self.reply_cache.record_sent(client, (number,), (result,))
-            row = _replies_message(client, [number], [result], special, node=self._node)
+            reads = (number,) if type(unsent[0]) is ReadReply else ()
+            row = _replies_message(client, [number], [result], special, reads, node=self._node)
             run_all(map(called, (outbox.messages.append, unsent.__delitem__), (row, 0)))
             return
         results = unsent[:]
@@ -204,6 +210,7 @@ class ResultBatcher:
         special_clients: set[bytes] = set()
         reports: list[Report] = []
         node, local, remote = self._node, 0, 0
+        reads = _reads_by_client(gathered)
         if _are_replies_to_one(gathered):
             (client, *_), numbers, outcomes, specials = zip(*gathered, strict=True)
             replies[client], gathered = (numbers, outcomes), []
@@ -245,7 +252,14 @@ class ResultBatcher:
                 knobs.reached("CALLS_MAX")
             for at in range(0, len(numbers), CALLS_MAX):
                 part = slice(at, at + CALLS_MAX)
-                yield _replies_message(client, numbers[part], outcomes[part], is_special, node=node)
+                yield _replies_message(
+                    client,
+                    numbers[part],
+                    outcomes[part],
+                    is_special,
+                    reads.get(client, ()),
+                    node=node,
+                )
         if reports:
             yield self._finished(reports)
         is_stream = remote >= _REMOTE_STREAM_MIN or local >= _LOCAL_STREAM_MIN
@@ -369,6 +383,16 @@ class ResultBatcher:
         self._credit_callbacks.pop((client, number), None)
 
 
+def _reads_by_client(gathered: list[Any]) -> dict[bytes, tuple[int, ...]]:
+    if ReadReply not in map(type, gathered):
+        return {}
+    reads: dict[bytes, list[int]] = {}
+    for row in gathered:
+        if type(row) is ReadReply:
+            reads.setdefault(row.client, []).append(row.number)
+    return {client: (*numbers,) for client, numbers in reads.items()}
+
+
 def _are_replies_to_one(gathered: list[Any]) -> bool:
     """Return whether all rows are replies to one caller, so that zip() can split them in C."""
     return set(map(len, gathered)) == {4} and len(set(map(_first_of, gathered))) == 1
@@ -431,13 +455,28 @@ def _results_message(row: _Results, node: bytes) -> QueuedMessage:
     return work.client, encode_unbounded(messages.Results(*fields, special, busy_us)), payloads
 
 
+def _replies_header(
+    numbers: list[int], outcomes: list[bytes], special: bool, reads: tuple[int, ...]
+) -> bytes:
+    if reads:
+        return encode_unbounded(messages.Replies(numbers, outcomes, special, reads))
+    fields: Any = _REPLIES, numbers, outcomes, special  # msgspec would send the default too.
+    return encode_unbounded(fields)
+
+
 def _replies_message(
-    client: bytes, numbers: list[int], outcomes: list[bytes], special: bool, *, node: bytes
+    client: bytes,
+    numbers: list[int],
+    outcomes: list[bytes],
+    special: bool,
+    reads: tuple[int, ...],
+    *,
+    node: bytes,
 ) -> QueuedMessage:
     if _use_separate_frames(outcomes, client, node):
         payloads = tuple(outcomes)
-        return client, encode_unbounded(messages.Replies(numbers, [], special)), payloads
-    return client, encode_unbounded(messages.Replies(numbers, outcomes, special)), ()
+        return client, _replies_header(numbers, [], special, reads), payloads
+    return client, _replies_header(numbers, outcomes, special, reads), ()
 
 
 def failed_items(outcomes: list[bytes] | bytes, low: int, count: int) -> list[int]:

@@ -23,7 +23,7 @@ from zray.protocol import outcome
 from zray.serialization.exceptions import encode_exception
 
 from .. import current_task
-from ..actor_call import ActorCall, Delivery
+from ..actor_call import ActorCall, Delivery, ReadReply
 from ..kept_calls import ANSWERED
 from ..telemetry.events import CoalescedSpan
 from .batches import BATCHED, members_of
@@ -336,7 +336,7 @@ class Dispatcher:
             if recovery is None:
                 outbound.reply(client, each, result, True)
             else:  # The answer must not overtake the call's own reply, which may be withheld.
-                recovery.answer((client, each, result, True))
+                recovery.answer(ReadReply(client, each, result, True))
         if call.returns == STREAMING:
             outbound.consumed(client, number, -1)
 

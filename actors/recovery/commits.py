@@ -49,6 +49,8 @@ from zray.journal.cells import (
 )
 from zray.protocol import knobs
 
+from ..actor_call import ReadReply
+
 if TYPE_CHECKING:
     from zray.journal.checkpoints import Reply
     from zray.protocol.method_names import MethodField
@@ -259,6 +261,7 @@ class Commits:
         """Release the dirty calls, because the last checkpoint has the state that they leave."""
         self.checkpointed = self.completed
         del self._digests[:]
+        self.withheld = [*map(ReadReply._make, self.withheld)]
         self._journal.cells[RUNNING] = 0
         self._release()
 

@@ -4,6 +4,20 @@ from tests.mutants.fault import Fault
 
 COMMITS = (
     Fault(
+        "shortcuts: a late reply to a write is ignored",
+        "actors/result_batcher.py",
+        "reads.get(client, ())",
+        "(*numbers,)",
+        "tests/sim/test_reads.py -k late_replies",
+    ),
+    Fault(
+        "shortcuts: the late replies of several reads count",
+        "actors/result_batcher.py",
+        "reads.get(client, ())",
+        "()",
+        "tests/sim/test_reads.py -k late_refusals",
+    ),
+    Fault(
         "shortcuts: any loaded state with a set is unchanged",
         "zray/serialization/instance_state.py",
         " and _dump_built_in(_load_built_in(stored)) == state",

@@ -1,6 +1,7 @@
 """Calls that change nothing write nothing, and concurrent calls share commits, through faults."""
 
 import random
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -223,12 +224,7 @@ def test_a_result_that_a_read_has_seen_outlives_the_node(cluster, kind):
 @KINDS
 @scenario
 def test_a_refusal_does_not_profit_from_a_later_deposit_of_its_caller(cluster, kind):
-    head, host = cluster.start(), cluster.start(1, SLOT)
-    with cluster.driver(caller := cluster.start()):
-        cluster.result(cluster.run(head, lambda: bool(account(kind, resources=SLOT))))
-        ann = account(kind, resources=SLOT)
-        worker = cluster.worker(run(ann, pid))
-        cluster.partition(host, caller, one_way=True)
+    with stalled_replies(cluster, kind) as (ann, worker):
         refused = ann.book.remote("car", -5)
         cluster.sleep(0.1)
         deposit = ann.book.remote("pay", 5)
@@ -243,6 +239,18 @@ def book(kind, name, amount):
     return zray.get(account(kind, resources=SLOT).book.remote(name, amount))
 
 
+@contextmanager
+def stalled_replies(cluster, kind):
+    """Yield an account and its worker. The notice of a restart overtakes that worker's replies."""
+    head, host, caller = cluster.start(), cluster.start(1, SLOT), cluster.start()
+    cluster.result(cluster.run(head, book, kind, "opening", 0))
+    with cluster.driver(caller):
+        ann = account(kind, resources=SLOT)
+        worker = cluster.worker(run(ann, pid))
+        cluster.partition(host, caller, one_way=True)
+        yield ann, worker
+
+
 def sometimes(self):
     return programs.is_noted("open") and self.book("prize", 1)
 
@@ -250,12 +258,7 @@ def sometimes(self):
 @KINDS
 @scenario
 def test_a_late_refusal_does_not_hide_that_the_repeat_has_succeeded(cluster, kind):
-    head, host, caller = cluster.start(), cluster.start(1, SLOT), cluster.start()
-    cluster.result(cluster.run(head, book, kind, "opening", 0))
-    with cluster.driver(caller):
-        ann = account(kind, resources=SLOT)
-        worker = cluster.worker(run(ann, pid))
-        cluster.partition(host, caller, one_way=True)
+    with stalled_replies(cluster, kind) as (ann, worker):
         attempt = ann.run.remote(sometimes)
         cluster.sleep(0.1)
         programs.note("open")
@@ -263,6 +266,37 @@ def test_a_late_refusal_does_not_hide_that_the_repeat_has_succeeded(cluster, kin
         assert not zray.wait([attempt], timeout=1)[0]
         cluster.heal()
         assert zray.get([attempt, ann.balance.remote()]) == [True, 1]
+
+
+def is_open(_account):
+    return programs.is_noted("open")
+
+
+@KINDS
+@scenario
+def test_late_refusals_in_one_message_are_all_ignored(cluster, kind):
+    with stalled_replies(cluster, kind) as (ann, worker):
+        refs = [ann.run.remote(is_open) for _ in range(10)]
+        cluster.sleep(0.1)
+        programs.note("open")
+        cluster.kill(worker)
+        assert not zray.wait(refs, timeout=1)[0]
+        cluster.heal()
+        assert zray.get(refs) == [True] * 10
+
+
+@pytest.mark.parametrize("kind", ["state", "replay", "key"])
+@scenario
+def test_late_replies_to_writes_count_although_the_journal_has_forgotten_them(cluster, kind):
+    with stalled_replies(cluster, kind) as (ann, worker):
+        refs = []
+        for first in range(0, 400, 10):
+            refs += [ann.book.remote(name, 1) for name in range(first, first + 10)]
+            cluster.sleep(0.005)
+        cluster.kill(worker)
+        assert not zray.wait(refs, timeout=1)[0]
+        cluster.heal()
+        assert zray.get([*refs, ann.balance.remote()]) == [True] * 400 + [400]
 
 
 @KINDS

@@ -304,13 +304,14 @@ class MapResults(ToClient, tag=26):
 
 
 class Replies(ToClient, tag=7):
-    """The outcomes of actor calls, by object number."""
+    """The outcomes of actor calls, by object number. No journal may have those in reads."""
 
     sender = "worker"
     payload = "the outcomes, if they are large"
     numbers: list[int]
     outcomes: list[bytes]
     special: bool
+    reads: tuple[int, ...] = ()
 
 
 class ActorState(ToClient, tag=8):

@@ -96,7 +96,7 @@ class ActorSubmitter:
         self.cancelled: dict[int, bytes] = {}
         """The errors of calls that are being cancelled at a worker, used if that worker dies."""
         self.superseded: dict[ProcessId, set[int]] = {}
-        """For former workers of journaled actors, the calls whose replies no longer count."""
+        """For former workers of journaled actors, the calls that no longer count as their reads."""
         self._inheriting: set[ActorId] = set()
         """The actors whose outgoing calls may have inherited deadlines."""
         self.congested: set[ProcessId] = set()

@@ -431,8 +431,8 @@ class Session:
     def _on_replies(self, sender: bytes, payloads: list[bytes], message: messages.Replies) -> None:
         numbers = message.numbers
         batches, outcomes = self.tasks.batches, payloads or message.outcomes
-        if stale := self.actors.superseded.get(sender):
-            stale = self.actors.by_number.keys() & stale.intersection(numbers)
+        if message.reads and (stale := self.actors.superseded.get(sender)):
+            stale = self.actors.by_number.keys() & stale.intersection(message.reads)
             outcomes = [
                 x for number, x in zip(numbers, outcomes, strict=True) if number not in stale
             ]
