@@ -44,6 +44,7 @@ from zray.store.segment import Segment, default_capacity_bytes
 
 from .code.collector import start_collectors
 from .failover.lost_jobs import spawn_restart
+from .handlers.process_death import DRIVER_ENDED
 from .io_ports import ClusterIO, NodeIO
 from .lineage.local_tables import LocalTables
 from .node import Node
@@ -127,7 +128,17 @@ def serve(
     if node.cluster is not None and node.will_restart:
         own, known = node.cluster.inbox.address, node.cluster.gcs_service.known_addresses
         return 0, settings_for_restart(settings, own, known)
-    return 0, None
+    return int(_has_failed(node)), None
+
+
+def _has_failed(node: Node) -> bool:
+    """Return whether the node has stopped unasked, so that a supervisor should restart it."""
+    return not (
+        node.loop.is_stop_requested
+        or node.planned_stops.is_stop_requested
+        or node.loop.stopping == DRIVER_ENDED
+        or (node.cluster is not None and node.cluster.draining.is_terminating)
+    )
 
 
 @contextlib.contextmanager

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from ..processes.registry import Process
     from ..processes.worker_pool import WorkerProcess
 
+DRIVER_ENDED = "its driver has ended"
+
 
 def process_died(node: Node, process_id: bytes, reason: str) -> None:
     """Handle the death of a local driver or worker."""
@@ -347,7 +349,7 @@ def _job_ended(node: Node, driver: Process, code: int | None) -> None:
     node.local_tables.job_ended(driver.process_id, state, now, code)
     node.shared_tables.job_ended(driver.process_id, state, now, code)
     if node.embedded and node.processes.drivers.keys() <= {driver.process_id}:
-        node.loop.stop("its driver has ended")
+        node.loop.stop(DRIVER_ENDED)
 
 
 def end_job(node: Node, job: str) -> None:

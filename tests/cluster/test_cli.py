@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 
+import psutil
 import pytest
 
 from tests.cluster.nodes import COMMAND, Place, line_of
@@ -270,6 +271,20 @@ def test_start_block_runs_until_interrupted(place: Place) -> None:
         assert blocked.poll() is None
         os.killpg(blocked.pid, signal.SIGINT)
         assert blocked.wait(20) == 0
+    place.await_no_process()
+
+
+@pytest.mark.parametrize("why", ["the zygote died", "was killed by signal 9"])
+def test_start_block_fails_with_its_node_and_prints_why(place: Place, why: str) -> None:
+    words = [*COMMAND, "start", "--dir", str(place.node), "--num-cpus", "1", "--block", "--json"]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(words, env=place.env, text=True, stdout=pipe, stderr=pipe) as blocked:
+        assert blocked.stdout is not None
+        node = psutil.Process(json.loads(blocked.stdout.readline())["pid"])
+        (zygote,) = node.children()
+        (zygote if "zygote" in why else node).kill()
+        assert why in blocked.communicate(timeout=30)[1]
+    assert blocked.returncode == 1
     place.await_no_process()
 
 

@@ -169,7 +169,7 @@ def start(
     if block:
         status = process.wait()
         node_address.unregister(path)
-        return 0 if status == 0 else 1
+        return _report_failure(path, status) if status else 0
     # init adopts the node when this process exits, so Popen must not warn about it.
     process.returncode = 0
     return 0
@@ -201,10 +201,22 @@ def _run_ephemeral(
         report = json.dumps({"directory": path, "pid": process.pid})
         print(report if as_json else f"A node runs in {path} (pid {process.pid}).", flush=True)
         status = process.wait()
+        if status:
+            return _report_failure(path, status)
         print(nodes.log_tail(os.path.join(path, "node.log")), file=sys.stderr)
-        return 0 if status == 0 else 1
+        return 0
     finally:
         shutil.rmtree(path, ignore_errors=True)
+
+
+def _report_failure(path: str, status: int) -> int:
+    """Print why a node has failed, for the log of its supervisor. Return the exit code."""
+    from zray.launch import nodes
+
+    end = f"was killed by signal {-status}" if status < 0 else "has failed"
+    log = nodes.log_tail(os.path.join(path, "node.log")).rstrip()
+    print(f"zray-node: the node in {path} {end}. Its log ends with:\n{log}", file=sys.stderr)
+    return 1
 
 
 def _announce(path: str, pid: int, *, as_json: bool) -> None:
