@@ -468,6 +468,7 @@ class Cluster:
             journals=node.revival.holder,
             hostname=os.uname().nodename,
             labels=node.settings.get("labels", {}),
+            bootstrap=self.gcs_service.bootstrap.report,
         )
         self.links.send(peer, encode(peer_messages.LinkHello(details=details)))
 
@@ -500,6 +501,8 @@ class Cluster:
             return
         if details.gcs is not None and role is Role.NODE:
             self.gcs_service.on_hello(address, details.gcs)
+        if role is Role.NODE:
+            self.gcs_service.bootstrap.on_report(address, details.bootstrap)
         self.gcs.on_peer_connected(peer, address)
         known = self.members.get(peer)
         if known is not None and self._losses_in(details) <= self._losses_in(known.details):

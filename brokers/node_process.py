@@ -316,8 +316,9 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
         _log.warning(f"started again, this node will have another port: {error}")
     if node.role is Role.NODE:
         cluster.gcs_service.local_replica = replica = LocalReplica(cluster)
-        if settings.get("head") or replica.is_wanted(default=bool(settings.get("voter"))):
-            replica.start(bootstraps=bool(settings.get("head")), wait=True)
+        bootstraps = bool(settings.get("head")) and "initial_voters" not in settings
+        if bootstraps or replica.is_wanted(default=bool(settings.get("voter"))):
+            replica.start(bootstraps=bootstraps, wait=True)
     for address in settings.get("join", ()):
         cluster.dial(address)
 

@@ -25,6 +25,7 @@ from ..processes.loop import SWEEP_S
 from .acl import AclSync
 from .add_member import MemberRegistration
 from .admin import VoterAdmin
+from .bootstrap import Bootstrap
 from .connection import GcsConnection
 from .leader_tracker import LeaderTracker
 from .leadership_transfer import VoterHandover
@@ -66,6 +67,8 @@ class GcsService:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.leader_tracker = LeaderTracker(cluster.inbox.address)
+        initial_voters = cluster.node.settings["cluster"].get("initial_voters", ())
+        self.bootstrap = Bootstrap(cluster.inbox.address, initial_voters)
         self.registration: MemberRegistration | None = None
         """Set if this node runs a GCS process."""
         self._handover: VoterHandover | None = None
@@ -108,6 +111,8 @@ class GcsService:
         """
         cluster = self._cluster
         cluster.gcs_proxy = GcsProxy(cluster, process, peer, prober, links)
+        if process.voter and not process.cluster:  # The process has reported on its directory.
+            self.bootstrap.on_empty_directory()
         self.registration = MemberRegistration(
             self._request,
             voter=lambda: process.voter,
@@ -168,6 +173,8 @@ class GcsService:
     def _update_leader(self, term: int, leader: str, voters: list[str], *, source: str) -> None:
         cluster, before = self._cluster, self.leader_tracker.leader
         is_new = self.leader_tracker.update(term, leader, voters, source=source)
+        if voters:
+            self.bootstrap.on_cluster_known()
         if not cluster.gcs.is_located:
             self._on_located()
             return
@@ -236,6 +243,8 @@ class GcsService:
         gcs.session.outage_reason = (
             "" if can_write else self.leader_tracker.describe_missing_voters(linked)
         )
+        if not gcs.is_joined:
+            self._advance_bootstrap(linked)
         awaited = self.describe_wait()
         if awaited not in ("", self._awaited):
             _log.warning(awaited)
@@ -256,6 +265,17 @@ class GcsService:
         if known != self._saved_seeds:
             self._saved_seeds = known
             self._save_seeds(known)
+
+    def _advance_bootstrap(self, linked: set[str]) -> None:
+        """Keep dialling the initial voters, and create the cluster if none of them has tables."""
+        cluster = self._cluster
+        for address in self.bootstrap.others:
+            if address not in linked:
+                cluster.ensure_dialling(address)
+        if self.bootstrap.should_create and cluster.gcs_proxy is not None:
+            _log.info("no initial voter has tables, so this node creates a new cluster")
+            self.bootstrap.on_created()
+            cluster.gcs_proxy.process.bootstrap()
 
     def _announce_slow_disk(self) -> None:
         """Tell all nodes if this voter gets no lease either, and its disk delays the election."""
@@ -313,7 +333,9 @@ class GcsService:
         """Return why a node that has not joined has no quorum of voters, or ""."""
         cluster = self._cluster
         linked = {each.address for each in cluster.members.values()}
-        text = "" if cluster.gcs.is_joined else self.leader_tracker.describe_missing_quorum(linked)
+        if cluster.gcs.is_joined:
+            return ""
+        text = self.leader_tracker.describe_missing_quorum(linked) or self.bootstrap.describe_wait()
         return ". ".join((text, *cluster.rejections.describe())) if text else ""
 
     def is_handing_over(self, *, permanently: bool) -> bool:
@@ -342,7 +364,9 @@ class GcsService:
                 node.loop.stop(f"the GCS does not take this node in: {error}")
 
         if settings.get("leases"):
-            fields = (settings["leases"], bool(settings.get("head")))
+            # Nodes with --bootstrap share one command, and any of them may be the first to join.
+            may_change = bool(settings.get("head") or settings.get("initial_voters"))
+            fields = (settings["leases"], may_change)
             session.request(gcs_commands.LeaseSettings(*fields), checked, timeout_s=float("inf"))
         else:
             self._join(session, done)

@@ -211,6 +211,13 @@ class GcsProcess:
 
     # -- restarts --------------------------------------------------------------------------------
 
+    def bootstrap(self) -> None:
+        """Replace the process with one that creates a cluster if the directory is still empty."""
+        self._extra_args.append("--begin")
+        self._drop_spare()
+        self._drop_current()
+        self._retry_at = float("-inf")
+
     def _spawn(self, now: float) -> _ChildProcess:
         process, self._spare = self._spare, None
         if process is not None:

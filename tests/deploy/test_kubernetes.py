@@ -121,7 +121,8 @@ def test_all_probes_query_the_node_that_the_pod_starts(node):
     directory = _value(shlex.split(node["command"][-1].replace("\\\n", " ")), "--dir")
     for probe in PROBES:
         words = node[probe]["exec"]["command"]
-        assert words == ["zray-node", "status", "--json", "--dir", directory]
+        query = "gcs" if probe == "readinessProbe" else "status"
+        assert words == ["zray-node", query, "--json", "--dir", directory]
         check_command_line(words)
         assert node[probe]["timeoutSeconds"] >= 10, "a busy node may take longer than one second"
     started = node["startupProbe"]
@@ -130,10 +131,19 @@ def test_all_probes_query_the_node_that_the_pod_starts(node):
     assert alive["periodSeconds"] * alive["failureThreshold"] >= 120
 
 
-def test_a_pod_runs_with_least_privilege(pod):
+@pytest.mark.parametrize("name", ["zray", "zray-worker", "zray-autoscaler"])
+def test_a_pod_runs_with_least_privilege(name):
+    (pod,) = (
+        each["spec"]["template"]["spec"]
+        for each in _objects_of("kubernetes.yaml") + _objects_of("kubernetes-autoscale.yaml")
+        if each["metadata"]["name"] == name and "template" in each["spec"]
+    )
+    assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
     assert pod["securityContext"]["runAsNonRoot"] is True
     assert pod["automountServiceAccountToken"] is False
-    for container in [*pod["initContainers"], *pod["containers"]]:
+    assert "/tmp" in [each["mountPath"] for each in pod["containers"][0]["volumeMounts"]]
+    for container in [*pod.get("initContainers", ()), *pod["containers"]]:
+        assert container["securityContext"]["readOnlyRootFilesystem"] is True
         assert container["securityContext"]["allowPrivilegeEscalation"] is False
         assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 
@@ -157,8 +167,8 @@ def _value(words: list[str], option: str) -> str:
     return words[words.index(option) + 1]
 
 
-@pytest.mark.parametrize(("name", "role"), [("zray-0", "--head"), ("zray-2", "--join")])
-def test_the_first_pod_is_the_head_and_the_others_join_it(play, objects, node, name, role):
+@pytest.mark.parametrize("name", ["zray-0", "zray-2", "zray-10"])
+def test_every_pod_names_the_same_three_initial_voters(play, objects, node, name):
     shell, options, script = node["command"]
     assert (shell, options) == ("sh", "-euc")
     body = 'printf "%s\\n" "$@" >"$PLAY/words"\n'
@@ -167,12 +177,14 @@ def test_the_first_pod_is_the_head_and_the_others_join_it(play, objects, node, n
     assert done.returncode == 0, done.stderr
     words = ["zray-node", *(play.folder / "words").read_text().split()]
     check_command_line(words)
-    assert ("--head" in words, "--join" in words) == (role == "--head", role == "--join")
+    assert "--bootstrap" in words
     service = objects["Service"]["metadata"]["name"]
     assert _value(words, "--advertise") == f"{name}.{service}.lab.svc"
-    if role == "--join":
-        head = objects["StatefulSet"]["metadata"]["name"] + "-0"
-        assert _value(words, "--join") == f"{head}.{service}.lab.svc:{_value(words, '--port')}"
+    pods = objects["StatefulSet"]
+    assert _value(words, "--join").split(",") == [
+        f"{pods['metadata']['name']}-{number}.{service}.lab.svc:{_value(words, '--port')}"
+        for number in range(pods["spec"]["replicas"])
+    ]
     mounted = [each["mountPath"] for each in node["volumeMounts"]]
     for option in ("--keys", "--dir"):
         place = _value(words, option)
@@ -218,6 +230,22 @@ def test_the_key_copier_writes_loadable_keys_and_follows_the_secret(play, pod, n
         process.send_signal(signal.SIGTERM)
         assert process.wait(RUN_TIMEOUT_S) == 0, "the process exits on request"
     assert os.listdir(target) == ["keys.json"]
+
+
+def test_the_key_copier_keeps_the_nodes_changes_until_the_secret_changes(play, pod):
+    (*shell, script), source, target = _copier(pod, play)
+    source.mkdir()
+    (source / "keys.json").write_text("first")
+
+    def after_one_round() -> str:
+        play.run(*shell, script.replace("sleep 0.05 & wait $!", "exit")).check_returncode()
+        return (target / "keys.json").read_text()
+
+    assert after_one_round() == "first"
+    (target / "keys.json").write_text("with an issued key")
+    assert after_one_round() == "with an issued key"
+    (source / "keys.json").write_text("second")
+    assert after_one_round() == "second"
 
 
 def _objects_of(name: str) -> list[dict[str, Any]]:

@@ -95,6 +95,13 @@ def test_a_unit_is_active_when_its_own_node_answers(unit):
     assert subprocess.run(["sh", "-n", "-c", script], check=False).returncode == 0
 
 
+def test_the_wait_for_an_answer_fails_once_the_node_has_exited(unit):
+    command = shlex.split(unit["Service.ExecStartPost"][0].replace(COMMAND, "false"))
+    with subprocess.Popen(["true"]) as node:
+        environment = {"MAINPID": str(node.pid)}
+    assert subprocess.run(command, env=environment, timeout=10, check=False).returncode == 1
+
+
 def test_a_unit_keeps_its_state_in_a_private_directory(unit):
     (state,) = unit["Service.StateDirectory"]
     assert unit["Service.StateDirectoryMode"] == ["0700"]

@@ -75,15 +75,34 @@ def node_settings(resolved: Mapping[str, Any]) -> dict[str, Any]:
             settings[name] = resolved[name]
     if leases := {name: resolved[name] for name in ("lease_s", "grace_s") if name in resolved}:
         settings["leases"] = leases
+    if resolved.get("bootstrap"):
+        settings |= _bootstrap_settings(settings, list(dict.fromkeys(join)))
     return settings
+
+
+def _bootstrap_settings(settings: Mapping[str, Any], voters: list[str]) -> dict[str, Any]:
+    """Return the role that a node's place among the initial voters gives it."""
+    from zray.net.addresses import advertised, resolve_ip
+
+    try:
+        own = advertised(resolve_ip(settings["host"]), settings["port"], settings.get("advertise"))
+    except OSError as error:
+        raise errors.NodeStartError(f"--host {settings['host']}: {error.strerror}") from None
+    if own not in voters:
+        name = own.removeprefix("tcp://")
+        print(f"zray-node: --join lacks {name}, so this node is no initial voter", file=sys.stderr)
+        return {"initial_voters": voters}
+    others = [each for each in settings["join"] if each != own]
+    return {"initial_voters": voters, "join": others, "voter": True, "head": own == voters[0]}
 
 
 def refuse_second_cluster(directory: str, settings: Mapping[str, Any]) -> None:
     """Raise NodeStartError if a head would start a second cluster with a live cluster's keys.
 
-    A head whose directory already holds GCS tables resumes its cluster, and is allowed.
+    A head whose directory already holds GCS tables resumes its cluster, and is allowed. With
+    --bootstrap the node decides by itself (brokers/gcs_client/bootstrap.py).
     """
-    if not settings["head"] or "keys" not in settings:
+    if not settings["head"] or "keys" not in settings or "initial_voters" in settings:
         return
     tables = os.path.join(directory, "cluster-gcs")
     if os.path.isdir(tables) and os.listdir(tables):

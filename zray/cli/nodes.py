@@ -137,7 +137,7 @@ def start(
         settings["cluster"] = cluster = join.node_settings(cluster)
         join.refuse_taken_port(cluster)
         if joins:
-            default = join.free_directory(default, joins)
+            default = join.free_directory(default, [j for j in joins if j in cluster["join"]])
     path = node_directory.prepare(directory or default)
     pid = node_directory.running_pid(path)
     if pid is not None:
@@ -145,6 +145,7 @@ def start(
             f"a node runs in {path} already, with pid {pid}: use it, stop it with `zray-node stop"
             f" --dir {path}`, or start another one with --dir"
         )
+    node_directory.unmark_ephemeral(path)
     if state_directory.is_default(path) and (reason := state_directory.attach(path)):
         settings["state_error"] = reason
     if cluster is not None:
@@ -156,7 +157,10 @@ def start(
     with contextlib.suppress(FileNotFoundError):
         os.environ["PWD"] = os.getcwd()  # A job without a working directory runs here.
     process = nodes.launch_node(path, settings)
-    node_address.register(path)
+    try:
+        node_address.register(path)
+    except OSError as error:
+        print(f"zray-node: other commands need --dir to find this node: {error}", file=sys.stderr)
     if block:
         _forward_signals(process)
     if cluster is not None:
@@ -167,7 +171,7 @@ def start(
             raise
     _announce(path, process.pid, as_json=as_json)
     if block:
-        status = process.wait()
+        status = _wait_and_reap(process)
         node_address.unregister(path)
         return _report_failure(path, status) if status else 0
     # init adopts the node when this process exits, so Popen must not warn about it.
@@ -187,6 +191,9 @@ def _run_ephemeral(
 
     if cluster is None or not cluster.get("join") or cluster.get("voter"):
         raise errors.OptionError("--ephemeral needs --join, without --voter", option="ephemeral")
+    cluster.pop("bootstrap", None)  # The voters' settings may be in the environment.
+    if directory is not None and node_directory.is_dead_ephemeral(directory):
+        shutil.rmtree(directory, ignore_errors=True)
     if directory is not None and os.path.lexists(directory):
         text = f"{directory} exists, and --ephemeral would delete it: name a new directory"
         raise errors.OptionError(text, option="dir")
@@ -195,18 +202,28 @@ def _run_ephemeral(
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Clean up during the start, too.
     path = nodes.new_directory() if directory is None else node_directory.prepare(directory)
     try:
+        node_directory.mark_ephemeral(path)
         process = nodes.launch_node(path, settings)
         _forward_signals(process)
         join.verify_addresses(path, settings["cluster"], process)
         report = json.dumps({"directory": path, "pid": process.pid})
         print(report if as_json else f"A node runs in {path} (pid {process.pid}).", flush=True)
-        status = process.wait()
+        status = _wait_and_reap(process)
         if status:
             return _report_failure(path, status)
         print(nodes.log_tail(os.path.join(path, "node.log")), file=sys.stderr)
         return 0
     finally:
         shutil.rmtree(path, ignore_errors=True)
+
+
+def _wait_and_reap(process: subprocess.Popen[bytes]) -> int:
+    """Return the node's exit status. As a container's pid 1, reap all orphans until then."""
+    while os.getpid() == 1 and process.returncode is None:
+        pid, status = os.wait()
+        if pid == process.pid:
+            process.returncode = os.waitstatus_to_exitcode(status)
+    return process.wait()
 
 
 def _report_failure(path: str, status: int) -> int:
@@ -275,7 +292,9 @@ def _node_preload(resolved: config.Resolved) -> dict[str, Any]:
 
 def _forward_signals(process: subprocess.Popen[bytes]) -> None:
     def end(number: int, _frame: FrameType | None) -> None:
-        process.send_signal(number if number == signal.SIGTERM else signal.SIGINT)
+        if process.returncode is None:  # send_signal() could reap the node under _wait_and_reap().
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process.pid, number if number == signal.SIGTERM else signal.SIGINT)
 
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, end)

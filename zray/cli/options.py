@@ -50,6 +50,17 @@ Join = Annotated[
     str | None,
     typer.Option(metavar="HOST:PORT", help="Join the cluster of the node at this address."),
 ]
+Bootstrap = Annotated[
+    bool | None,
+    typer.Option(
+        "--bootstrap",
+        help=(
+            "With --join A,B,C: those nodes are voters, and create the cluster once all of them run"
+            " and none has its tables."
+        ),
+        show_default=False,
+    ),
+]
 Voter = Annotated[
     bool | None,
     typer.Option(

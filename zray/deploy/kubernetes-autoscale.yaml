@@ -42,7 +42,12 @@ spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 330
-      securityContext: {runAsNonRoot: true, runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        fsGroup: 1000
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: node
           image: zray:latest
@@ -53,8 +58,8 @@ spec:
               # zray reads keys only from a private directory.
               install -d -m 0700 /tmp/keys
               install -m 0600 /run/secrets/zray/keys.json /tmp/keys/
-              exec zray-node start --ephemeral --join zray-0.zray:6380 --num-cpus 2 \
-                --keys /tmp/keys --dir /tmp/node \
+              exec zray-node start --ephemeral --num-cpus 2 --keys /tmp/keys --dir /tmp/node \
+                --join zray-0.zray:6380,zray-1.zray:6380,zray-2.zray:6380 \
                 --labels "zray.io/node-type=default,zray.io/launch=$POD_NAME"
           env:
             - name: POD_NAME
@@ -63,13 +68,19 @@ spec:
             preStop:
               exec:
                 command: [zray-node, drain, self, --dir, /tmp/node, --timeout, "300", --force]
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+            readOnlyRootFilesystem: true
           resources:
             requests: {cpu: "2", memory: 4Gi}
             limits: {cpu: "2", memory: 4Gi}
           volumeMounts:
             - {name: secret, mountPath: /run/secrets/zray, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
       volumes:
+        - name: tmp
+          emptyDir: {}
         - name: secret
           secret: {secretName: zray-keys, defaultMode: 0440}
 ---
@@ -89,7 +100,12 @@ spec:
     spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
-      securityContext: {runAsNonRoot: true, runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        fsGroup: 1000
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: autoscaler
           image: zray:latest
@@ -99,18 +115,31 @@ spec:
             - |
               install -d -m 0700 /tmp/keys
               install -m 0600 /run/secrets/zray/keys.json /tmp/keys/
-              zray-node start --join zray-0.zray:6380 --num-cpus 0 --keys /tmp/keys --dir /tmp/node
-              exec zray-node autoscale --dir /tmp/node --provider kubernetes \
-                --min 1 --max 20 --num-cpus 2 --idle 60 --metrics 0.0.0.0:6391
+              # The label tells the cluster that this node's files end with the pod.
+              zray-node start --num-cpus 0 --keys /tmp/keys --dir /tmp/node \
+                --join zray-0.zray:6380,zray-1.zray:6380,zray-2.zray:6380 \
+                --labels zray.io/ephemeral=true
+              exec zray-node autoscale --dir /tmp/node --provider kubernetes --state-dir /tmp/state \
+                --min 1 --max 20 --num-cpus 2 --idle 60 --metrics "[::]:6391"
+          lifecycle:
+            preStop:  # The node is not the container's first process, so it gets no SIGTERM.
+              exec:
+                command: [zray-node, stop, --dir, /tmp/node]
           ports:
             - {name: metrics, containerPort: 6391}
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+            readOnlyRootFilesystem: true
           resources:
             requests: {cpu: 200m, memory: 1Gi}
             limits: {memory: 1Gi}
           volumeMounts:
             - {name: secret, mountPath: /run/secrets/zray, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
       volumes:
+        - name: tmp
+          emptyDir: {}
         - name: secret
           secret: {secretName: zray-keys, defaultMode: 0440}
 ---

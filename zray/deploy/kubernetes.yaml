@@ -1,4 +1,4 @@
-# A zray cluster in Kubernetes: pod zray-0 is the head, the others join it.
+# A zray cluster in Kubernetes: the pods zray-0, zray-1 and zray-2 are the voters of its GCS.
 #
 #   zray-node keygen --dir keys
 #   kubectl create secret generic zray-keys --from-file=keys.json=keys/keys.json
@@ -36,6 +36,18 @@ spec:
         - podSelector:
             matchLabels: {app: zray}
 ---
+# The GCS and the journals tolerate the loss of one pod at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: zray
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: zray}
+    matchExpressions:  # The pods of kubernetes-autoscale.yaml have a role.
+      - {key: role, operator: DoesNotExist}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -43,7 +55,8 @@ metadata:
   labels: {app: zray}
 spec:
   serviceName: zray
-  replicas: 3
+  replicas: 3  # Every voter in --join below needs a pod.
+  minReadySeconds: 10  # A rollout gives each new pod time to copy tables and journals.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: zray}
@@ -61,10 +74,23 @@ spec:
         runAsUser: 1000
         runAsGroup: 1000
         fsGroup: 1000
+        # By default, each mount would open zray's private directories to the group.
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:  # One machine should not hold two voters.
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: zray}
+                  matchExpressions:
+                    - {key: role, operator: DoesNotExist}
       initContainers:
         # A mounted Secret is group-readable, and zray reads keys only from a private directory.
-        # This sidecar keeps copying the keys there, so that they rotate without a restart.
+        # This sidecar copies each version of the Secret there, so that keys rotate without a
+        # restart. It copies a version only once, because the node also writes to that file.
         - name: keys
           image: zray:latest
           restartPolicy: Always
@@ -75,9 +101,11 @@ spec:
               trap 'exit 0' TERM
               mkdir -p -m 0700 /run/zray/keys
               while :; do
-                if ! cmp -s /run/secrets/zray/keys.json /run/zray/keys/keys.json; then
-                  install -m 0600 /run/secrets/zray/keys.json /run/zray/keys/keys.json.new
-                  mv /run/zray/keys/keys.json.new /run/zray/keys/keys.json
+                if ! cmp -s /run/secrets/zray/keys.json /run/zray/copied; then
+                  install -m 0600 /run/secrets/zray/keys.json /run/zray/copying
+                  install -m 0600 /run/zray/copying /run/zray/keys.json
+                  mv /run/zray/keys.json /run/zray/keys/keys.json
+                  mv /run/zray/copying /run/zray/copied
                 fi
                 sleep 10 & wait $!
               done
@@ -88,6 +116,7 @@ spec:
           securityContext: &confined
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
+            readOnlyRootFilesystem: true
           resources:
             requests: {cpu: 10m, memory: 16Mi}
             limits: {memory: 32Mi}
@@ -102,13 +131,11 @@ spec:
             - -euc
             - |
               # Advertise the DNS name, because the IP address changes when a pod is recreated.
-              set -- --block --host 0.0.0.0 --port 6380 \
-                --advertise "$POD_NAME.zray.$POD_NAMESPACE.svc" \
-                --keys /run/zray/keys --dir /var/lib/zray/node
-              case "$POD_NAME" in
-                *-0) exec zray-node start --head "$@" ;;
-                *) exec zray-node start --join "zray-0.zray.$POD_NAMESPACE.svc:6380" "$@" ;;
-              esac
+              # The voters create a cluster only when all three run with empty volumes.
+              domain="zray.$POD_NAMESPACE.svc"
+              exec zray-node start --block --host :: --port 6380 --advertise "$POD_NAME.$domain" \
+                --bootstrap --join "zray-0.$domain:6380,zray-1.$domain:6380,zray-2.$domain:6380" \
+                --grace-s 300 --keys /run/zray/keys --dir /var/lib/zray/node
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -125,7 +152,8 @@ spec:
             timeoutSeconds: 10
             failureThreshold: 60
           readinessProbe:
-            exec: *status
+            exec:  # The command succeeds only if the node has joined, and the GCS has a leader.
+              command: [zray-node, gcs, --json, --dir, /var/lib/zray/node]
             periodSeconds: 10
             timeoutSeconds: 10
           livenessProbe:
@@ -141,12 +169,15 @@ spec:
           volumeMounts:
             - {name: run, mountPath: /run/zray}
             - {name: state, mountPath: /var/lib/zray}
+            - {name: tmp, mountPath: /tmp}
       volumes:
         - name: secret
           secret: {secretName: zray-keys, defaultMode: 0440}
         - name: run
           emptyDir: {medium: Memory, sizeLimit: 1Mi}
-  # The head's tables must outlive its pod. Use a local disk, because it also holds unix sockets.
+        - name: tmp
+          emptyDir: {}
+  # Tables and journals must outlive the pod. Use a local disk, because it also holds unix sockets.
   volumeClaimTemplates:
     - metadata: {name: state}
       spec:

@@ -6,12 +6,12 @@ directory that other users can write to is refused.
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import json
 import os
 import stat
 import sys
-import tempfile
 import time
 from typing import Any
 
@@ -23,6 +23,7 @@ from zray.protocol.ids import NODE_PREFIX_BYTES, external_process_id
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 _LOCK = "node.lock"
+_EPHEMERAL = "node.ephemeral"
 _PROBE_TIMEOUT_S, _PROBE_PAUSE_S = 5.0, 0.001
 _TRACEBACK_LEN_MAX = knobs.counts(4000)
 """The end of a node's log that is searched for a traceback. A longer one loses its beginning."""
@@ -53,7 +54,7 @@ def new_process_id(directory: str) -> bytes:
 
 def temporary_base() -> str:
     """Return the parent of the directories of embedded nodes."""
-    return os.environ.get("ZRAY_TMPDIR") or tempfile.gettempdir()
+    return os.environ.get("ZRAY_TMPDIR") or temporary_directories()[0]
 
 
 def default_directory() -> str:
@@ -205,6 +206,29 @@ def running_pid(directory: str) -> int | None:
         return None
     finally:
         os.close(descriptor)
+
+
+def mark_ephemeral(directory: str) -> None:
+    """Mark a directory as disposable, and lock the mark until this process ends."""
+    try:
+        descriptor = os.open(os.path.join(directory, _EPHEMERAL), os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError as error:
+        raise _unwritable(directory, error) from None
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+
+
+def unmark_ephemeral(directory: str) -> None:
+    """Protect a directory that a persistent node takes over from a dead ephemeral one."""
+    if os.path.exists(mark := os.path.join(directory, _EPHEMERAL)):
+        os.unlink(mark)
+
+
+def is_dead_ephemeral(directory: str) -> bool:
+    """Return whether an ephemeral node and its command have ended, and have left this directory."""
+    with contextlib.suppress(OSError), open(os.path.join(directory, _EPHEMERAL)) as mark:
+        fcntl.flock(mark, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        return running_pid(directory) is None
+    return False
 
 
 def has_hosted_node(directory: str) -> bool:

@@ -279,6 +279,9 @@ SETTINGS: dict[str, Setting] = {
     "voter": Setting(
         _boolean, "cluster", "with join: replicate the GCS tables and take part in leader elections"
     ),
+    "bootstrap": Setting(
+        _boolean, "cluster", "with join: its addresses are the voters that create the cluster"
+    ),
     "host": Setting(text, "cluster", "IP address at which other nodes reach this one"),
     "port": Setting(
         _port, "cluster", "TCP port at which other nodes reach this one; 0: any free port"
@@ -360,6 +363,12 @@ class Resolved:
             raise errors.OptionError(
                 f"{self.origins['plain_port']}: plain_port applies only with encrypt_objects=false",
                 option="plain_port",
+            )
+        if head and settings.get("bootstrap") and "join" not in settings:
+            raise errors.OptionError(
+                f"{self.origins['bootstrap']}: bootstrap needs join with the addresses of the"
+                " initial voters, instead of head",
+                option="bootstrap",
             )
         if head or join:
             return settings

@@ -169,6 +169,8 @@ class NodeDetails(Struct):
     labels: dict[str, str]
     journals: Holder | None = None
     release: Release = field(default_factory=own_release)
+    bootstrap: list[_Address] = field(default_factory=list)
+    """The initial voters, if the sender has no GCS tables and knows of no cluster."""
 
 
 class _JobDetails(Struct):
