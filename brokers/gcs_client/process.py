@@ -167,6 +167,7 @@ class GcsProcess:
         self.endpoint = ipc_endpoint(directory, "gcs.sock")
         """The local endpoint of the process."""
         self.starts = 0
+        self._planned_starts = 1
         self._watch = watch
         self._unwatch = unwatch
         self._current: _ChildProcess | None = None
@@ -211,9 +212,15 @@ class GcsProcess:
 
     # -- restarts --------------------------------------------------------------------------------
 
+    @property
+    def restarts(self) -> int:
+        """The number of starts that followed a failure."""
+        return max(0, self.starts - self._planned_starts)
+
     def bootstrap(self) -> None:
         """Replace the process with one that creates a cluster if the directory is still empty."""
         self._extra_args.append("--begin")
+        self._planned_starts += 1
         self._drop_spare()
         self._drop_current()
         self._retry_at = float("-inf")

@@ -109,7 +109,7 @@ def event_totals(node: Node) -> Totals:
         bans = cluster.rejections.rows()
         totals["bans"] = Counter(f"{each['node']} is shut out: {each['reason']}" for each in bans)
         if cluster.gcs_proxy is not None:
-            totals["restarts"] = Counter(all=max(0, cluster.gcs_proxy.process.starts - 1))
+            totals["restarts"] = Counter(all=cluster.gcs_proxy.process.restarts)
     return totals
 
 

@@ -327,6 +327,7 @@ class SimGcsProcess:
     has_other_voters = False
     due_s = 60.0
     starts = 1
+    restarts = 0
 
     def __init__(self, gcs: SimGcs) -> None:
         if not gcs.connections:
