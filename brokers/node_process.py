@@ -319,6 +319,8 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
         bootstraps = bool(settings.get("head")) and "initial_voters" not in settings
         if bootstraps or replica.is_wanted(default=bool(settings.get("voter"))):
             replica.start(bootstraps=bootstraps, wait=True)
+            if "initial_voters" in settings:  # A rollback to another command must keep the quorum.
+                replica.remember(is_wanted=True)
     for address in settings.get("join", ()):
         cluster.dial(address)
 
