@@ -48,8 +48,9 @@ class LeaderTracker:
         if not leader:
             if self.leader not in ("", source):
                 return False
-        elif term == self.term and self.leader and not leader == self.leader == source:
-            return False  # A term has one leader, and only its node may update the voters.
+        elif term == self.term and self.leader and leader != source:
+            # A term has one leader. Only its node may update the voters, or correct its address.
+            return False
         before = self.fields
         if leader != self.leader:
             self._tries = 0
@@ -80,10 +81,17 @@ class LeaderTracker:
         if not unreachable or self.failure_tolerance(linked) >= 0:
             return ""
         names = ", ".join(each.removeprefix("tcp://") for each in unreachable)
-        return (
+        text = (
             "the GCS has no quorum, and this node waits for"
             f" {-self.failure_tolerance(linked)} of these voters:"
             f" {names}"
+        )
+        if self.own in self.voters:
+            return text
+        return (
+            f"{text}. If all voters have new addresses, give a majority their old ones again. Or"
+            " stop them all, run `zray-node gcs recover DIR` on one, start it with --head, and the"
+            " others with --join and --voter. A name in --advertise survives a change of address"
         )
 
     def describe_missing_voters(self, linked: Container[str]) -> str:

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from tests.netns.hosts import NODE_DIRECTORY
 from tests.tiers import sweep
 
 pytestmark = pytest.mark.timeout(180)
@@ -79,3 +80,99 @@ def test_a_missing_link_is_named_at_the_join_to_the_driver_and_in_a_remote_statu
     assert "add a node" not in program.output + problems
     left.run(f"ip route delete unreachable {right.address}")
     assert program.wait().endswith("done")
+
+
+FETCHES = """
+import zray
+zray.init("zray://head.test:6380")
+made = zray.remote(resources={"head": 1})(lambda: bytes(5 << 20)).remote()
+print(len(zray.get(zray.remote(resources={"worker": 1})(lambda data: data).remote(made))))
+"""
+
+
+@pytest.mark.parametrize(
+    ("network", "head_host", "worker_host"),
+    sweep(
+        [
+            ("dual", "0.0.0.0", "::"),
+            ("ipv6", "0.0.0.0", "0.0.0.0"),
+            ("dual", "0.0.0.0", ""),
+            ("dual", "::", "0.0.0.0"),
+            ("dual", "2001:db8::1", "0.0.0.0"),
+            ("silent ipv6", "::", "::"),
+            ("ipv6", "::", "::"),
+            ("ipv4", "::", "::"),
+        ],
+        in_ci=2,
+        rows=True,
+    ),
+)
+def test_a_name_works_with_any_families_of_addresses(hosts, network, head_host, worker_host):
+    head, worker, laptop = map(hosts.add, ("head", "worker", "laptop"))
+    for number, host in enumerate(hosts.all, 1):
+        rows = f"127.0.0.1 localhost\n2001:db8::{9 if 'silent' in network else 1} head.test\n"
+        host.run(f"echo {int(network == 'ipv4')} >/proc/sys/net/ipv6/conf/all/disable_ipv6")
+        if network != "ipv4":
+            host.run(f"ip address add 2001:db8::{number}/64 dev eth0 nodad")
+        if network == "ipv6":
+            host.run("ip -4 address flush dev eth0")
+        else:
+            rows += f"{head.address} head.test\n"
+        host.write("/etc/hosts", rows)
+    head.start_head("--host", head_host, "--advertise", "head.test")
+    worker.install_key(head)
+    laptop.install_key(head, "client")
+    options = ["--host", worker_host] if worker_host else []
+    assert "warning" not in worker.spawn_node("--join", "head.test:6380", *options).wait()
+    assert laptop.python(FETCHES).wait() == str(5 << 20)
+    if (network, head_host) == ("dual", "0.0.0.0"):
+        assert "refused" in worker.run(": </dev/tcp/2001:db8::1/6380", check=False)
+
+
+COUNTS = """
+import zray
+zray.init(namespace="shop")
+
+@zray.remote(recovery="state", durable=True, lifetime="detached", resources={"b": 1})
+class Counter:
+    count = 0
+
+    def add(self):
+        self.count += 1
+        return self.count
+
+print(zray.get(Counter.options(name="counter", get_if_exists=True).remote().add.remote()))
+"""
+
+
+@pytest.mark.parametrize("remedy", sweep(["gcs recover", "old ones again"], in_ci=0))
+def test_voters_with_new_addresses_name_remedies_that_work(hosts, remedy):
+    head, *others = map(hosts.add, "abc")
+
+    def start():
+        return [head.start_head(), *(each.join(head, "--voter") for each in others)]
+
+    def count():
+        head.run("until zray-node gcs | grep 'any one may be lost'; do sleep 0.2; done")
+        return head.python(COUNTS).wait().splitlines()[-1]
+
+    def move(addresses):
+        for host in hosts.all:
+            host.power_off()
+        for host, address in zip(hosts.all, addresses, strict=True):
+            host.power_on(address)
+
+    start()
+    assert count() == "1"
+    old = [host.address for host in hosts.all]
+    new = [f"{head.address.rpartition('.')[0]}.{number}" for number in (71, 72, 73)]
+    move(new)
+    assert all(remedy in output for output in start())
+    if remedy == "gcs recover":
+        for host in hosts.all:
+            host.run("zray-node stop")
+        head.run("zray-node", "gcs", "recover", NODE_DIRECTORY)
+    else:
+        move([new[0], *old[1:]])
+    start()
+    assert count() == "2"

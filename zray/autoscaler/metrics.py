@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import GaugeMetricFamily, Metric
 
+from zray.net.addresses import supported_host
 from zray.protocol.autoscaling import TypeStatus
 
 
@@ -32,5 +33,5 @@ def serve(host: str, port: int, status: Callable[[], Sequence[TypeStatus]]) -> i
     """Serve these gauges over HTTP from a thread, and return the port."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(status))
-    server, _thread = start_http_server(port, host, registry)
+    server, _thread = start_http_server(port, supported_host(host), registry)
     return server.server_port

@@ -39,14 +39,17 @@ def choose_binding(host: str | None, advertise: str | None, joins: Sequence[str]
         )
     if not host:
         return Binding(_default_host(joins[0]) if joins else "127.0.0.1", advertise)
-    route, notes = "", []
-    with contextlib.suppress(OSError):  # The join reports an unknown or unreachable host.
-        if joins and not advertise and not addresses.is_local(joins[0]):
-            route = addresses.address_towards(joins[0])
+    host, route, notes = addresses.supported_host(host), "", []
     if loopback := _loopback_behind(host):
         is_own = host.partition(".")[0].lower() == os.uname().nodename.partition(".")[0].lower()
         name, host = host, "0.0.0.0" if is_own or loopback == _DEBIAN_OWN_NAME else loopback
         notes.append(f"{name} is {loopback} on this machine, so the node listens on {host}")
+    with contextlib.suppress(OSError):  # The join reports an unknown or unreachable host.
+        if joins and not advertise and not addresses.is_local(joins[0]):
+            route = addresses.address_towards(joins[0], prefers_ipv4=":" not in host)
+    if host == "0.0.0.0" and _needs_ipv6(advertise or route):
+        host = "::"
+        notes.append("other nodes reach this machine by IPv6, so the node listens on ::")
     if route and is_loopback(host):
         raise errors.NodeStartError(
             f"{joins[0].removeprefix('tcp://')} is on another machine, which can't connect to"
@@ -64,6 +67,21 @@ def choose_binding(host: str | None, advertise: str | None, joins: Sequence[str]
                 f" {' or '.join(candidates[1:4])} instead, start it with --advertise"
             )
     return Binding(host, advertise, "; ".join(notes))
+
+
+def _needs_ipv6(advertise: str) -> bool:
+    """Return whether other nodes could not reach a node that listens on IPv4 alone.
+
+    Any other node keeps to IPv4, because the operator's firewall may cover only that family.
+    """
+    own = addresses.machine_addresses("::")
+    if not any(":" in ip for ip in own):
+        return False
+    with contextlib.suppress(OSError):  # A new pod's name may not resolve yet.
+        if advertise:
+            ips = addresses.lookup(host_of(addresses.advertised("", 0, advertise)))
+            own = [ip for ip in ips if not is_loopback(ip)] or own
+    return all(":" in ip for ip in own)
 
 
 def _loopback_behind(name: str) -> str:

@@ -10,6 +10,7 @@ from zray.errors import SecurityError
 from zray.net.curve import ClusterKeys
 
 WILDCARDS = ("0.0.0.0", "::", "*")
+_CONNECT_S = 1.5
 
 
 def is_loopback(host: str) -> bool:
@@ -36,12 +37,23 @@ def endpoint(host: str, port: int) -> str:
     return f"tcp://[{bare}]:{port}" if ":" in bare else f"tcp://{bare}:{port}"
 
 
+def lookup(host: str) -> list[str]:
+    """Return all IP addresses of a host, in the system's order of preference, or raise OSError."""
+    answers = sockets.getaddrinfo(host.strip("[]"), None, type=sockets.SOCK_STREAM)
+    return list(dict.fromkeys(str(address[0]) for *_, address in answers))
+
+
+def supported_host(host: str) -> str:
+    """Return the host to bind: "0.0.0.0" for "::" if the kernel has no IPv6, or else ``host``."""
+    return "0.0.0.0" if host.strip("[]") == "::" and not sockets.has_dualstack_ipv6() else host
+
+
 def resolve_ip(host: str) -> str:
     """Resolve a host to an IP address to bind, or raise OSError.
 
     libzmq would interpret a name as the name of a network interface.
     """
-    bare = host.strip("[]")
+    bare = supported_host(host).strip("[]")
     if bare == "localhost":
         return "127.0.0.1"  # Some hosts resolve it to ::1, which peers cannot know.
     candidates = sockets.getaddrinfo(bare, None, type=sockets.SOCK_STREAM, flags=sockets.AI_PASSIVE)
@@ -67,21 +79,32 @@ def host_of(address: str) -> str:
     return address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
 
 
-def address_towards(address: str) -> str:
+def address_towards(address: str, *, prefers_ipv4: bool = False) -> str:
     """Return the local address on the route to "tcp://HOST:PORT".
 
+    If the host's addresses have different routes, the first that accepts a connection counts.
     Raises OSError if the host cannot be resolved or has no route.
     """
-    candidates = sockets.getaddrinfo(host_of(address), 9, type=sockets.SOCK_DGRAM)
-    return _source_address(candidates[0][0], str(candidates[0][4][0]))
+    sources, failures = {}, []
+    for ip in sorted(lookup(host_of(address)), key=lambda ip: prefers_ipv4 and ":" in ip):
+        try:
+            sources[ip] = _source_address(ip)
+        except OSError as error:
+            failures.append(error)
+    if not sources:
+        raise failures[0]
+    port = int(address.rpartition(":")[2])
+    for ip in sources if len(set(sources.values())) > 1 else ():
+        with contextlib.suppress(OSError), sockets.create_connection((ip, port), _CONNECT_S):
+            return sources[ip]
+    return next(iter(sources.values()))
 
 
 def is_local(address: str) -> bool:
     """Return whether the host of "tcp://HOST:PORT" is this machine."""
     try:
         target = resolve_ip(address.removeprefix("tcp://").rpartition(":")[0])
-        family = sockets.AF_INET6 if ":" in target else sockets.AF_INET
-        return is_loopback(target) or _source_address(family, target) == target
+        return is_loopback(target) or _source_address(target) == target
     except OSError:
         return False
 
@@ -96,9 +119,9 @@ def machine_addresses(wildcard: str) -> list[str]:
     targets = {sockets.AF_INET6: "2001:db8::1"} if wildcard == "::" else {}
     targets[sockets.AF_INET] = "192.0.2.1"
     found = []
-    for family, target in targets.items():
+    for target in targets.values():
         with contextlib.suppress(OSError):  # This family has no default route.
-            found.append(_source_address(family, target))
+            found.append(_source_address(target))
     with contextlib.suppress(OSError):  # A sandbox may forbid listing the interfaces.
         is_down = {name for name, stats in psutil.net_if_stats().items() if not stats.isup}
         for name, rows in psutil.net_if_addrs().items():
@@ -110,10 +133,18 @@ def machine_addresses(wildcard: str) -> list[str]:
     ]
 
 
-def _source_address(family: sockets.AddressFamily, target: str) -> str:
+def _source_address(target: str) -> str:
+    family = sockets.AF_INET6 if ":" in target else sockets.AF_INET
     with sockets.socket(family, sockets.SOCK_DGRAM) as probe:
         probe.connect((target, 9))  # This selects a route and sends nothing.
         return str(probe.getsockname()[0])
+
+
+def listen(host: str, port: int) -> sockets.socket:
+    """Return a listening socket, or raise OSError. "::" accepts both families, as a node does."""
+    ip = resolve_ip(host)
+    family = sockets.AF_INET6 if ":" in ip else sockets.AF_INET
+    return sockets.create_server((ip, port), family=family, dualstack_ipv6=ip == "::")
 
 
 def is_port_free(host: str, port: int) -> bool:

@@ -6,6 +6,7 @@ handshake.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import threading
@@ -14,7 +15,7 @@ from collections.abc import Sequence
 
 import zmq
 
-from zray.net.addresses import resolve_ip
+from zray.net.addresses import listen, lookup
 from zray.net.curve import ClusterKeys, Role
 from zray.net.peer_dealers import LinkState, PeerDealers
 from zray.net.poller import READABLE, new_poller
@@ -107,11 +108,10 @@ def echo_error(host: str, port: int, advertised: str, timeout_s: float) -> str:
         port: the port to bind, or 0 for any.
         advertised: "tcp://HOST:PORT". Port 0 stands for the bound port.
     """
-    token, bound = os.urandom(_TOKEN_BYTES), resolve_ip(host)
-    family = socket.AF_INET6 if ":" in bound else socket.AF_INET
+    token = os.urandom(_TOKEN_BYTES)
     name, _, advertised_port = advertised.removeprefix("tcp://").rpartition(":")
     try:
-        with socket.create_server((bound, port), family=family) as server:
+        with listen(host, port) as server:
             bound_port = int(server.getsockname()[1])
             # The kernel completes connections before accept(), so one thread is enough.
             with _connect(f"{name}:{int(advertised_port) or bound_port}", timeout_s) as stream:
@@ -124,9 +124,7 @@ def echo_error(host: str, port: int, advertised: str, timeout_s: float) -> str:
 def bind_error(host: str, port: int) -> str:
     """Return why a local port (0 for any) cannot be bound, or "" if it can."""
     try:
-        bound = resolve_ip(host)
-        family = socket.AF_INET6 if ":" in bound else socket.AF_INET
-        socket.create_server((bound, port), family=family).close()
+        listen(host, port).close()
     except OSError as error:
         return _describe_error(error, 0.0)
     return ""
@@ -152,7 +150,11 @@ def _token_arrives(server: socket.socket, token: bytes, timeout_s: float) -> boo
 
 def _connect(address: str, timeout_s: float) -> socket.socket:
     host, _, port = address.removeprefix("tcp://").rpartition(":")
-    return socket.create_connection((host.strip("[]"), int(port)), timeout_s)
+    *others, last = lookup(host)
+    for ip in others:  # A silent address must leave time for the next.
+        with contextlib.suppress(OSError):
+            return socket.create_connection((ip, int(port)), timeout_s / (len(others) + 1))
+    return socket.create_connection((last, int(port)), timeout_s)
 
 
 def _describe_error(error: OSError, timeout_s: float) -> str:

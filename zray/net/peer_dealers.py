@@ -66,6 +66,7 @@ _FLUSH_EVERY = knobs.tunes(64, tiny=2)
 
 _SUCCEEDED = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 _DISCONNECTED = int(zmq.EVENT_DISCONNECTED)
+_RETRIED = int(zmq.EVENT_CONNECT_RETRIED)
 _DENIED = {
     int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): "it does not know our key",
     int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "only one of the two sides uses keys",
@@ -125,6 +126,10 @@ class _Link:
         self.endpoint = endpoint
         self.resolved = ""
         """The endpoint with an IP address, or "" until its name has been resolved."""
+        self.has_failed = False
+        """Whether an attempt to connect to `resolved` has failed."""
+        self.good_endpoint = ""
+        """The value of `resolved` in the last successful handshake."""
         self.is_stopped = False
         self.good_key = b""
         """The peer's key in the last successful handshake."""
@@ -246,13 +251,16 @@ class PeerDealers:
         self.wake()
 
     def _dial_waiting(self, events_out: list[LinkEvent]) -> None:
-        """Dial the links that lacked an address or a descriptor, or whose name has moved."""
+        """Dial the links that lacked an address or a descriptor, or that have another to try."""
         for link in self._links.values():
             if link.is_up or link.is_stopped:
                 continue
-            if link.socket is None or self._resolver.resolve(link.endpoint) != link.resolved:
+            if link.socket is None or self._next_endpoint(link) != link.resolved:
                 self._close_socket(link)
                 self._redial(link, events_out)
+
+    def _next_endpoint(self, link: _Link) -> str:
+        return self._resolver.resolve(link.endpoint, last=link.resolved, has_failed=link.has_failed)
 
     def tick(self) -> None:
         """Follow changed addresses and revoked keys. Call it several times a second."""
@@ -278,9 +286,13 @@ class PeerDealers:
         return link is not None and not link.is_stopped
 
     def resolved(self, peer: bytes) -> str:
-        """Return the numeric endpoint that was last dialled for a peer, or ""."""
+        """Return the numeric endpoint at which a live peer listens, or "" if that is unknown."""
         link = self._links.get(peer)
-        return "" if link is None else link.resolved
+        if link is None:
+            return ""
+        # A peer may listen at only one address of its name.
+        candidates = self._resolver.candidates(link.endpoint)
+        return link.good_endpoint if len(candidates) > 1 else link.resolved
 
     def is_connected(self, peer: bytes) -> bool:
         """Return whether the peer is authenticated and no disconnect has been seen."""
@@ -439,7 +451,8 @@ class PeerDealers:
                 break
             kind, _value = event
             if kind == _SUCCEEDED:
-                link.is_up = True
+                link.is_up, link.has_failed, link.good_endpoint = True, False, link.resolved
+                self._resolver.on_connected(link.endpoint, link.resolved)
                 link.up_since = time.monotonic()
                 link.keys_tried = 0
                 link.good_key = link.server_keys[link.key_index] if link.server_keys else b""
@@ -448,8 +461,17 @@ class PeerDealers:
                 self._on_disconnected(link, events_out)
             elif kind == _DISCONNECTED:
                 self._on_handshake_failed(link, events_out)
+            elif kind == _RETRIED:
+                self._on_connect_failed(link, events_out)
             else:
                 link.denied = _DENIED[kind]
+
+    def _on_connect_failed(self, link: _Link, events_out: list[LinkEvent]) -> None:
+        """Dial the name's next address. Only tick() begins another round, which limits the rate."""
+        link.has_failed = True
+        if link.resolved in self._resolver.candidates(link.endpoint)[:-1]:
+            self._close_socket(link)
+            self._redial(link, events_out)
 
     def _on_disconnected(self, link: _Link, events_out: list[LinkEvent]) -> None:
         self._read_replies(link, LINK_QUEUE_MESSAGES_MAX)
@@ -470,6 +492,7 @@ class PeerDealers:
 
     def _on_handshake_failed(self, link: _Link, events_out: list[LinkEvent]) -> None:
         link.keys_tried += 1
+        link.has_failed = False  # The address has answered, so it gets the other keys too.
         # A peer that rejects this node could decrypt the handshake, so its key was the right one.
         if not link.denied and link.keys_tried < len(link.server_keys):
             link.key_index = (link.key_index + 1) % len(link.server_keys)
@@ -520,13 +543,15 @@ class PeerDealers:
     def _dial(self, link: _Link) -> None:
         """Connect a new socket, which libzmq retries. Without an address or a descriptor, wait."""
         pair = None if self._keys is None else self._keys.pair(self._role)
-        link.resolved = self._resolver.resolve(link.endpoint)
+        link.resolved, link.has_failed = self._next_endpoint(link), False
         if not link.resolved:
             return
         socket = None
         try:
             socket = self._context.socket(zmq.DEALER)
             events = _SUCCEEDED | _DISCONNECTED | sum(_DENIED)
+            if link.resolved != link.endpoint:
+                events |= _RETRIED
             link.monitor = open_monitor(self._context, socket, events)
         except zmq.ZMQError as error:
             if socket is not None:

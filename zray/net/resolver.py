@@ -1,20 +1,20 @@
 """Resolves host names in background threads.
 
 libzmq resolves a name in its I/O thread, where a silent name server would stop every connection of
-the context. Sockets therefore get only numeric addresses.
+the context. Sockets therefore get only numeric addresses. If a name has several, their owners try
+one after the other.
 """
 
 from __future__ import annotations
 
 import ipaddress
-import socket
 import threading
 import time
 from collections.abc import Callable
 
 from zray.protocol import knobs
 
-from .addresses import endpoint
+from .addresses import endpoint, host_of, lookup
 
 _REFRESH_S = 1.0
 """The least time between two lookups of one name."""
@@ -22,9 +22,9 @@ _NAMES_MAX = knobs.rebuilds(4096)
 """The number of host names whose addresses are cached. One more evicts the name with the oldest
 lookup."""
 
-_last_answers: dict[tuple[str, bool], str] = {}
-"""The last address of each name. All resolvers share it, so that any connection to a known peer
-can be made while the name server is down."""
+_last_answers: dict[tuple[str, bool], list[str]] = {}
+"""The last addresses of each name, the best one first. All resolvers share them, so that any
+connection to a known peer can be made while the name server is down."""
 
 
 class Resolver:
@@ -32,7 +32,7 @@ class Resolver:
 
     Args:
         wake: called from another thread after a lookup has succeeded.
-        prefers_ipv6: the family to use for a name that has addresses of both.
+        prefers_ipv6: the family to try first for a name that has addresses of both.
     """
 
     def __init__(self, wake: Callable[[], object], *, prefers_ipv6: bool) -> None:
@@ -40,17 +40,35 @@ class Resolver:
         self._prefers_ipv6 = prefers_ipv6
         self._refresh_at: dict[str, float] = {}
 
-    def resolve(self, address: str) -> str:
-        """Return "tcp://HOST:PORT" with the host's last known IP address, or "" if it has none."""
+    def resolve(self, address: str, *, last: str = "", has_failed: bool = False) -> str:
+        """Return the numeric endpoint to dial for "tcp://HOST:PORT", or "" if none is known.
+
+        Args:
+            last: the caller's previous result, which it keeps while the name has that address.
+            has_failed: whether to return the address after `last` instead, round robin.
+        """
+        known = self.candidates(address)
+        index = known.index(last) + has_failed if last in known else 0
+        return known[index % len(known)] if known else ""
+
+    def candidates(self, address: str) -> list[str]:
+        """Return "tcp://HOST:PORT" with each of the host's last known IP addresses."""
         host, _, port = address.removeprefix("tcp://").rpartition(":")
         if _is_numeric(host):
-            return address
+            return [address]
         if host == "localhost":
-            return endpoint("::1" if self._prefers_ipv6 else "127.0.0.1", int(port))
-        if time.monotonic() >= self._refresh_at.get(host, 0.0):
-            self._start_lookup(host)
-        ip = _last_answers.get((host, self._prefers_ipv6))
-        return "" if ip is None else endpoint(ip, int(port))
+            ips = ["::1", "127.0.0.1"] if self._prefers_ipv6 else ["127.0.0.1"]
+        else:
+            if time.monotonic() >= self._refresh_at.get(host, 0.0):
+                self._start_lookup(host)
+            ips = _last_answers.get((host, self._prefers_ipv6), [])
+        return [endpoint(ip, int(port)) for ip in ips]
+
+    def on_connected(self, address: str, resolved: str) -> None:
+        """Make this process's later connections to a name begin with an address that works."""
+        key = host_of(address), self._prefers_ipv6
+        if ips := _last_answers.get(key):
+            _last_answers[key] = sorted(ips, key=lambda ip: ip != host_of(resolved))
 
     def _start_lookup(self, host: str) -> None:
         if len(self._refresh_at) >= _NAMES_MAX and host not in self._refresh_at:
@@ -69,14 +87,15 @@ class Resolver:
 
     def _look_up(self, host: str) -> None:
         try:
-            answers = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            ips = lookup(host)
         except (OSError, UnicodeError):
             return  # The last answer stays in use.
         finally:
             self._refresh_at[host] = time.monotonic() + _REFRESH_S
-        ips = [str(address[0]) for *_, address in answers]
-        preferred = [ip for ip in ips if (":" in ip) == self._prefers_ipv6]
-        _last_answers[host, self._prefers_ipv6] = (preferred or ips)[0]
+        ips.sort(key=lambda ip: (":" in ip) != self._prefers_ipv6)
+        # A name server may shuffle its answers, so the known ones keep their order.
+        kept = [ip for ip in _last_answers.get((host, self._prefers_ipv6), ()) if ip in ips]
+        _last_answers[host, self._prefers_ipv6] = list(dict.fromkeys((*kept, *ips)))
         self._wake()
 
 

@@ -13,6 +13,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
+from zray.net.addresses import lookup
 from zray.protocol.link_packets import is_outbound_only
 
 _TIMEOUT_S = 1.0
@@ -55,10 +56,19 @@ class Prober:
 
 
 def is_port_closed(address: str) -> bool:
-    """Return whether "tcp://HOST:PORT" is certainly closed. Blocks for up to two seconds."""
+    """Return whether "tcp://HOST:PORT" is certainly closed. Each IP may take two seconds."""
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), _TIMEOUT_S) as probe:
+        ips = lookup(host)
+    except OSError:
+        return False
+    # A live node may listen at only one address of its name.
+    return all(_is_refused(ip, int(port)) for ip in ips)
+
+
+def _is_refused(ip: str, port: int) -> bool:
+    try:
+        with socket.create_connection((ip, port), _TIMEOUT_S) as probe:
             # A ZMTP listener sends its greeting first. A dying process closes the connection
             # instead, and so does a proxy in front of a closed port.
             return not probe.recv(1)

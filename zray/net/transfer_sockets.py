@@ -78,6 +78,7 @@ class _Outbound(Struct):
     socket: Socket | None
     """None while the node has no address, or this process has no descriptor."""
     endpoint: str
+    resolved: str
     known_key: bytes
     server_key: bytes
     client_key: bytes
@@ -209,18 +210,22 @@ class TransferSockets:
             self._plain_ports[peer] = plain_port
         self._outbound[peer] = self._dial(endpoint, server_key)
 
-    def _dial(self, endpoint: str, known_key: bytes, failed_key: bytes = b"") -> _Outbound:
-        resolved = "" if is_outbound_only(endpoint) else self._resolver.resolve(endpoint)
-        outbound = _Outbound(None, endpoint, known_key, b"", b"", time.monotonic())
+    def _dial(self, endpoint: str, known_key: bytes, failed: _Outbound | None = None) -> _Outbound:
+        """Connect a socket. After a failure, try the next key, and after the last the next IP."""
+        # The member may have rotated its key, so expect one that is valid now.
+        valid = (self._keys.server_keys([known_key]) or [known_key]) if self._keys else [b""]
+        at = valid.index(failed.server_key) + 1 if failed and failed.server_key in valid else 0
+        resolved = ""
+        if not is_outbound_only(endpoint):
+            last = failed.resolved if failed else ""
+            resolved = self._resolver.resolve(endpoint, last=last, has_failed=at == len(valid))
+        outbound = _Outbound(None, endpoint, resolved, known_key, b"", b"", time.monotonic())
         socket = outbound.socket = self._new_dealer(self._main.context, resolved)
         if socket is None:
             return outbound
         socket.setsockopt(zmq.IMMEDIATE, int(self._detour is not None))
         if self._keys is not None:
             pair = self._keys.pair(self._role)
-            # The member may have rotated its key, so expect one that is valid now.
-            valid = self._keys.server_keys([known_key]) or [known_key]
-            at = valid.index(failed_key) + 1 if failed_key in valid else 0
             outbound.server_key = valid[at % len(valid)]
             outbound.client_key = pair.public
             secure_client(socket, pair, outbound.server_key)
@@ -362,7 +367,7 @@ class TransferSockets:
                 return False
             self._lane_context = new_transfer_context(self._lane_count)
         self._lanes_used_at = time.monotonic()
-        resolved = self._resolver.resolve(main.endpoint)
+        resolved = self._resolver.resolve(main.endpoint, last=main.resolved)
         socket = self._new_dealer(self._lane_context, resolved)
         if socket is None:
             return False
@@ -564,8 +569,8 @@ class TransferSockets:
             self._down_since.setdefault(peer, now)
         is_stuck = not is_up and now - outbound.dialled_at > _REDIAL_S
         if socket is None or is_stuck or self._has_stale_keys(outbound):
-            failed_key = outbound.server_key if is_stuck else b""
-            self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_key, failed_key)
+            failed = outbound if is_stuck else None
+            self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_key, failed)
             if socket is not None:
                 socket.close(_REPLACED_LINGER_MS if is_up else 0)
 
