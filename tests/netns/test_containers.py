@@ -30,6 +30,14 @@ def test_an_ephemeral_node_reuses_only_the_directory_of_a_dead_ephemeral_node(ho
     pod.spawn_node(*options).expect("--ephemeral would delete it")
 
 
+def test_a_node_joins_although_the_first_name_does_not_resolve(hosts: Hosts):
+    head, pod = hosts.add("head"), hosts.add("pod")
+    head.start_head()
+    pod.install_key(head)
+    output = pod.spawn_node("--join", f"evicted:{PORT},{head.address}:{PORT}").wait()
+    assert "Its cluster has 2 nodes" in output
+
+
 def test_the_first_process_of_a_container_reaps_orphans(hosts: Hosts):
     start = f"zray-node start --block --num-cpus 1 --dir {HOME}/node"
     container = hosts.add("pod").spawn(

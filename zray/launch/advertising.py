@@ -38,7 +38,7 @@ def choose_binding(host: str | None, advertise: str | None, joins: Sequence[str]
             f"no node can connect to {advertise}: give --advertise one address of this machine"
         )
     if not host:
-        return Binding(_default_host(joins[0]) if joins else "127.0.0.1", advertise)
+        return Binding(_default_host(*joins) if joins else "127.0.0.1", advertise)
     host, route, notes = addresses.supported_host(host), "", []
     if loopback := _loopback_behind(host):
         is_own = host.partition(".")[0].lower() == os.uname().nodename.partition(".")[0].lower()
@@ -93,11 +93,13 @@ def _loopback_behind(name: str) -> str:
     return resolved if is_loopback(resolved) and not is_loopback(name) else ""
 
 
-def _default_host(join: str) -> str:
+def _default_host(join: str, *others: str) -> str:
     """Return an address of this machine that the cluster of the node at ``join`` can dial."""
     try:
         host = addresses.address_towards(join)
     except OSError as error:
+        if others:  # The name of an evicted pod does not resolve.
+            return _default_host(*others)
         raise errors.NodeStartError(
             f"there is no route to {join.removeprefix('tcp://')} ({error.strerror}): check the"
             " address, or set --host to the address at which this node is reached"
