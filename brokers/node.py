@@ -268,6 +268,7 @@ class Node:
             self.workers,
             io.segment.available_memory,
             limit_bytes=self.settings.get("worker_memory") or 0,
+            drivers=self.processes.drivers.values,
         )
         self.handshakes = Handshakes(
             self.node_id,

@@ -350,6 +350,7 @@ def _open_cluster_io(
     from .transfer.io_thread import TransferThread, default_lane_count
 
     host, context = settings["host"], node_sockets.new_context()
+    node_sockets.start_zero_copy_threads()
     router = PeerRouter(
         context,
         keys,

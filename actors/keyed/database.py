@@ -34,6 +34,7 @@ replaces it atomically. A kill during that migration only makes the next open re
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -44,10 +45,11 @@ from zlib import crc32
 import lmdb
 
 from zray import errors
+from zray.host.disk_reserve import disk_space
 from zray.host.fsync import sync_directory
 from zray.journal.checkpoints import DatabaseAnchor, DatabaseVersion
 from zray.journal.durable_directory import damage_advice
-from zray.journal.journal import DamagedFileError
+from zray.journal.journal import DISK_FULL, DamagedFileError
 from zray.journal.lmdb_pages import PageFile, Row
 from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
@@ -92,8 +94,7 @@ class StateDatabase:
         try:
             if anchor.version is None:
                 exists = must_exist or (os.path.exists(path) and os.path.getsize(path) > 0)
-                rows = read_rows(path) if exists else ()
-                anchor.version, is_verified = create_database(path, rows, sync=is_durable), True
+                anchor.version, is_verified = self._create(exists=exists), True
             with contextlib.ExitStack() as on_failure:
                 self._pages = on_failure.enter_context(closing(PageFile(path)))
                 if not is_verified:
@@ -104,6 +105,16 @@ class StateDatabase:
                 on_failure.pop_all()
         except _FAILURES as error:
             raise self._error(error) from None
+
+    def _create(self, *, exists: bool) -> DatabaseVersion:
+        while True:
+            try:
+                rows = read_rows(self._path) if exists else ()
+                return create_database(self._path, rows, sync=self._is_durable)
+            except OSError as error:
+                if self.anchor.on_full is None or error.errno not in DISK_FULL:
+                    raise
+                self.anchor.on_full(error)
 
     def _error(self, cause: Exception) -> errors.DurabilityError:
         if self.on_unusable and isinstance(cause, DamagedFileError | lmdb.PanicError):
@@ -162,7 +173,8 @@ class StateDatabase:
     def commit(self, rows: Mapping[bytes, bytes | None], deferrable: int | None = None) -> bool:
         """Write rows as the next generation. A value of None deletes its row.
 
-        If `deferrable` gives their size, a backup may defer the commit, which then returns False.
+        If `deferrable` gives their size, a backup or a full disk may defer the commit, which then
+        returns False.
         """
         try:
             version = self._verified_version()
@@ -174,8 +186,20 @@ class StateDatabase:
             self.anchor.version = self._pages.version_after(version)
             self._last_change = self._pages.last_change()
         except _FAILURES as error:
+            if deferrable is not None and _is_disk_full(self._path, error):
+                return False  # LMDB has aborted the transaction, and the journal has the rows.
             raise self._error(error) from None
         return True
+
+
+def _is_disk_full(path: str, error: Exception) -> bool:
+    """Return whether LMDB has lacked space. It reports a short write as an input/output error."""
+    code = error.code if isinstance(error, lmdb.Error) else 0
+    if code == errno.EIO:
+        with contextlib.suppress(OSError):  # The caller reports the first error.
+            space = disk_space(os.path.dirname(path))
+            return space.free_bytes < space.reserve_bytes
+    return code in DISK_FULL
 
 
 def slot_of(key: bytes) -> bytes:
@@ -276,6 +300,8 @@ def create_database(path: str, rows: Iterable[Row], *, sync: bool) -> DatabaseVe
                 os.fsync(file.fileno())
         os.replace(partial, path)
     except lmdb.Error as error:
+        if _is_disk_full(path, error):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path) from None
         raise OSError(str(error)) from None
     finally:
         with contextlib.suppress(FileNotFoundError):

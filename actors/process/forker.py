@@ -28,6 +28,8 @@ from .template_table import Fork, ForkRequest, Start, Template, TemplateTable
 
 IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals sent to a whole group or by name. The node handles them, and the zygote sees its EOF."""
+_OOM_SCORE_STEP = 500
+"""This step counts as half of all memory, which outweighs the object store that a node maps."""
 
 
 class _TemplateProcess(Struct):
@@ -231,6 +233,7 @@ class Forker:
 
     def _run_child(self, start: WorkerStart, request: ForkRequest | None) -> int:
         lead_group()
+        _raise_oom_score()
         self._node_channel.close()
         for process in self._processes.values():
             process.channel.close()
@@ -246,6 +249,13 @@ class Forker:
         prepare()
         start = start._replace(setup_error=start.setup_error or activate(start._asdict()))
         return templates.serve(start) if request is None else run_worker(start)
+
+
+def _raise_oom_score() -> None:
+    """Have the kernel's OOM killer prefer this process and its children to the node and the GCS."""
+    # Some sandboxes have no such file. The kernel then chooses by size alone.
+    with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "r+b", 0) as file:
+        os.pwrite(file.fileno(), b"%d" % min(1000, int(file.read()) + _OOM_SCORE_STEP), 0)
 
 
 def _modules_of(variables: Mapping[str, str]) -> str:

@@ -373,7 +373,7 @@ class Checkpointer:
         except OSError as error:
             if self._durability is None:
                 raise
-            self._durability.abort(f"{log.journal.path} could not be written ({error})")
+            self._durability.on_failed_write("written", error)
         log.pins.commit_checkpoint(state_refs, arguments)
         log.truncate()
         self._record_cost(started_at)

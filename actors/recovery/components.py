@@ -171,6 +171,7 @@ def _open_journal(
     connection, has_copy = context.runtime.connection, instance.spec.survives_node
     directory = connection.welcome.get("journal_directory") or connection.directory
     path, wait_for_space = journal_path(directory, instance.actor), _space_waiter(context, instance)
+    instance.info.database.on_full = wait_for_space
     while True:
         while is_partial(path) or is_partial(path + DATABASE_SUFFIX):
             if is_installing(path):
@@ -202,6 +203,7 @@ def _space_waiter(context: ExecutionContext, instance: Instance) -> Callable[[OS
             raise error
         if not is_reported:
             is_reported = True
+            error.add_note(f"{instance.description} waits until its disk has space: free some.")
             context.report_failure(instance.class_name, error)
         name, instance.running.name = instance.running.name, _DISK_FULL_STATUS
         time.sleep(_DISK_FULL_RETRY_S)
@@ -213,7 +215,7 @@ def _space_waiter(context: ExecutionContext, instance: Instance) -> Callable[[OS
 def _open_files(
     context: ExecutionContext, instance: Instance, path: str, on_full: Callable[[OSError], None]
 ) -> tuple[Journal, Durability | None]:
-    """Writes wait on a full disk, unless the actor is durable and has no replica.
+    """Open a journal whose writes wait on a full disk.
 
     Raises:
         ReplayError: a file is missing, damaged or unreadable.
@@ -221,8 +223,7 @@ def _open_files(
     """
     if durable := instance.spec.durable:
         durability = Durability(context, instance, durable, path)
-        if durability.is_replicated:
-            durability.journal.on_full = on_full
+        durability.journal.on_full = on_full
         return durability.journal, durability
     has_journal = instance.lifecycle.has_journal
     # Without that flag, an earlier incarnation may have died before it created the file.

@@ -1,7 +1,8 @@
 """Opens, locks and syncs the journal of a durable actor. output_commit.py says when it syncs.
 
-If the disk fails or is full, the actor ends with DurabilityError. Its files then hold the state
-behind every reply that has left. An actor with a replica instead waits for space, or restarts.
+If the disk is full, the actor waits for space. If the disk fails, the actor ends with
+DurabilityError, and its files hold the state behind every reply that has left. An actor with a
+replica restarts instead.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Durability:
 
     Raises:
         DurabilityError: the journal is in use, damaged or missing, or the disk fails.
-        OSError: the disk is full, and the actor has a replica. The caller should try again.
+        OSError: the disk is full. The caller should try again.
     """
 
     def __init__(
@@ -57,7 +58,6 @@ class Durability:
             if spec.directory and not durable_directory.is_visible(spec):
                 context.load_failed(error)
             raise
-        self.journal.on_full = self._on_full
         self._is_replayed = instance.spec.recovery != "state"
         self._synced_number = 0
         hooks, variables = context.runtime.hooks, context.runtime.job.env_vars
@@ -85,7 +85,7 @@ class Durability:
         except DamagedFileError as error:
             raise self.damage_error(str(error)) from None
         except OSError as error:
-            if self.is_replicated and error.errno in DISK_FULL:
+            if error.errno in DISK_FULL:
                 raise
             raise self.error(f"{path} can't be written ({error})", _DISK_ADVICE) from None
         instance.info.database.is_verified = True
@@ -139,10 +139,14 @@ class Durability:
         try:
             self.journal.sync(with_running=self._is_replayed or has_submitted)
         except OSError as error:
-            self.abort(f"{self.journal.path} could not be synced ({error})")
+            self.on_failed_write("synced", error)
 
-    def _on_full(self, error: OSError) -> None:
-        self.abort(f"{self.journal.path} can't grow ({error})")
+    def on_failed_write(self, action: str, error: OSError) -> NoReturn:
+        """Restart or end the actor, because the kernel may have dropped its dirty pages."""
+        reason = f"{self.journal.path} could not be {action} ({error})"
+        if error.errno in DISK_FULL:  # NFS and copy-on-write file systems report it this late.
+            restart_from_copies(self._instance.description, reason)
+        self.abort(reason)
 
     def abort(self, reason: str, advice: str = "") -> NoReturn:
         """End the actor, because its state cannot be stored (any thread)."""

@@ -48,9 +48,9 @@ _NAMES_OBJECTS = frozenset((outcome.STORED, outcome.REMOTE, outcome.WITH_REFS))
 
 
 def restart_from_copies(description: str, reason: str) -> NoReturn:
-    """End the worker of a replicated actor whose files have become unusable (any thread).
+    """End the worker of an actor whose open files have become unusable (any thread).
 
-    The next incarnation verifies the files, and fetches the replica if they are damaged.
+    The next incarnation verifies the files, and fetches any replica if they are damaged.
     """
     with contextlib.suppress(OSError):  # The log may be on the same disk.
         os.write(2, f"{description} restarts: {reason}\n".encode(errors="replace"))

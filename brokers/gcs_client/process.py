@@ -81,6 +81,10 @@ class _ChildProcess:
                 start_new_session=True,  # Signals to the node's process group must not reach it.
                 cwd="/",
             )
+        except OSError:
+            self.close_ready()
+            self.socket.close()
+            raise
         finally:
             os.close(ready)
             child_socket.close()
@@ -324,7 +328,13 @@ class GcsProcess:
                 self._retry_at = now + self._retry_s
                 self._retry_s = min(self._retry_s * 2, _RETRY_S_MAX)
         if now >= self._retry_at:
-            self._watch(self._spawn(now).ready, self._read_ready)
+            try:
+                process = self._spawn(now)
+            except OSError as error:  # A job may have reached the limit of processes.
+                _log.warning(f"the GCS process cannot start now: {error}")
+                self._retry_at = now + _RETRY_S_MAX
+            else:
+                self._watch(process.ready, self._read_ready)
 
     def on_activity(self, now: float) -> None:
         """Record a sign of life from the process."""
@@ -357,8 +367,12 @@ class GcsProcess:
         if self._spare_at is None:
             self._spare_at = now + _SPARE_DELAY_S
         elif now >= self._spare_at:
-            self._spare = _ChildProcess(self.directory, self.endpoint, self._extra_args)
-            self._watch(self._spare.socket.fileno(), self._on_spare_exit)
+            try:
+                self._spare = _ChildProcess(self.directory, self.endpoint, self._extra_args)
+            except OSError:  # A spare only shortens a restart, so a later tick tries again.
+                self._spare_at = None
+            else:
+                self._watch(self._spare.socket.fileno(), self._on_spare_exit)
 
     def stop(self) -> None:
         """Stop the process cleanly, allowing it to send its queued replies."""

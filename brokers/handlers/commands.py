@@ -386,9 +386,7 @@ def _gather_start(
             ActorAge(actor.epoch, node.loop.boot_clock() - actor.born_at),
         )
     )
-    worker = node.workers.by_process.get(actor.worker)
-    if worker is not None:
-        worker.label = actor.spec.class_name
+    node.memory_monitor.actor_starts(actor.worker, actor.spec, actor.incarnation)
 
 
 def _gpus(node: Node, actor: manager.Actor) -> tuple[str, ...]:

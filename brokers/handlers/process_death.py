@@ -90,8 +90,9 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
         )
     # A failed fork does not stop the node, because the resources may soon be available.
     # Nor does a worker that may have died in the new interpreter of its runtime_env.
-    is_excused = worker is not None and (worker.fork_error or not worker.exec_error)
-    if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not is_excused:
+    was_starting = worker_state is not None and worker_state.state == "STARTING"
+    is_blamed = was_starting and worker is not None and worker.exec_error and not worker.fork_error
+    if is_blamed and node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX:
         knobs.reached("WORKER_STARTS_FAILED_MAX")
         node.loop.stop(
             f"{WORKER_STARTS_FAILED_MAX} workers in a row died while they started; the"

@@ -396,6 +396,8 @@ class SpillbackHandlers:
                 for each in _decode_forwarded(_START_ACTOR, header).actors:
                     is_durable = each.spec.durable is not None
                     self._node.restart_pins.remote_actor_starts(each.actor, is_durable=is_durable)
+                    monitor = self._node.memory_monitor
+                    monitor.actor_starts(message.worker, each.spec, each.incarnation)
             if self._cluster.lease_enforcement.buffer_message(message.worker, header, rest):
                 self._loop.is_dirty = True
             else:

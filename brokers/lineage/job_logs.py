@@ -12,6 +12,7 @@ can't evict another job's lineage, and ended jobs cost nothing. Each record is a
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,8 +20,13 @@ from pathlib import Path
 from msgspec import Struct
 
 from zray.errors import GcsError
+from zray.host.disk_reserve import disk_space
+from zray.protocol import knobs
 
 from ..storage.lineage_log import LineageLog, unpack_blob
+
+_CHECK_BYTES = knobs.tunes(1 << 20)
+"""The lineage that a job appends between two checks of the free space."""
 
 
 class FlushedRange(Struct, frozen=True):
@@ -47,6 +53,7 @@ class JobLogs:
         self._base = 0
         """The first position of a new log. Positions of ended logs are not reused, so that stale
         ones match nothing."""
+        self._unchecked_bytes: dict[str, int] = {}
         self.records = 0
         """The number of records of all jobs, including ended ones."""
         self.dropped_records = 0
@@ -71,6 +78,20 @@ class JobLogs:
             self._logs[job] = log
         self.records += len(records)
         return log.append(records)
+
+    def check_space(self, job: str, nbytes: int) -> None:
+        """Count a job's new records, and raise GcsError if they would use up the disk's reserve.
+
+        Lineage may take half of the reserve, so that it outlasts another job's spilling.
+        """
+        unchecked = self._unchecked_bytes[job] = self._unchecked_bytes.get(job, 0) + nbytes
+        if unchecked > _CHECK_BYTES and job in self._logs:
+            queued_bytes = self._logs[job].statistics().pending_bytes + nbytes
+            with contextlib.suppress(OSError):  # The next flush reports a broken disk.
+                free_bytes, reserve_bytes = disk_space(str(self._path))
+                if reserve_bytes and free_bytes - queued_bytes < reserve_bytes // 2:
+                    raise GcsError("the disk is full, except for a reserve for journals")
+            self._unchecked_bytes[job] = 0
 
     def flush(self) -> list[FlushedRange]:
         """Write the queued records, and return the range that each job has on disk.
@@ -127,6 +148,7 @@ class JobLogs:
 
     def drop(self, job: str) -> None:
         """Delete the log of an ended job."""
+        self._unchecked_bytes.pop(job, None)
         log = self._logs.pop(job, None)
         if log is not None:
             self.dropped_records += log.statistics().dropped_records

@@ -448,6 +448,7 @@ class LocalTables:
 
     def _append_lineage(self, job: str, records: list[bytes]) -> int:
         try:
+            self.lineage.check_space(job, sum(map(len, records)))
             return self.lineage.append(job, records)
         except GcsError as error:
             self._log_write_failure("lineage", error)

@@ -21,6 +21,7 @@ import zlib
 from msgspec import Struct
 
 from zray.errors import ObjectLostError, OutOfDiskError
+from zray.host.disk_reserve import disk_space
 from zray.protocol import knobs
 
 _STEP_BYTES = knobs.tunes(8 << 20, tiny=64 << 10)
@@ -71,7 +72,7 @@ class SpillStore:
         self._files: dict[str, SpilledFile] = {}
         """The files by path."""
         self._serials = itertools.count()
-        self._used_bytes = 0
+        self._used_bytes = self._extent_bytes = 0
         self._lock = threading.Lock()  # The node deletes while its spill thread writes.
         os.makedirs(directory, mode=0o700, exist_ok=True)
         self.extents_path = os.path.join(directory, "extents")
@@ -95,6 +96,7 @@ class SpillStore:
         nbytes = len(view)
         if self.capacity_bytes is not None and self._used_bytes + nbytes > self.capacity_bytes:
             raise self._out_of_disk(nbytes, f"its limit of {self.capacity_bytes} bytes is reached")
+        self._check_space(nbytes)
         name = f"{object_id.hex()}-{next(self._serials)}{_SUFFIX}"
         path = os.path.join(self.directory, name)
         try:
@@ -121,14 +123,27 @@ class SpillStore:
             OutOfDiskError: the disk is full, or capacity_bytes would be exceeded.
         """
         if nbytes > 0:
-            disk = os.statvfs(self.directory)
-            if nbytes > disk.f_bavail * disk.f_frsize:
-                raise self._out_of_disk(nbytes, "the disk is full")
+            self._check_space(nbytes)
         with self._lock:
             if self.capacity_bytes is not None and self._used_bytes + nbytes > self.capacity_bytes:
                 reason = f"its limit of {self.capacity_bytes} bytes is reached"
                 raise self._out_of_disk(nbytes, reason)
             self._used_bytes += nbytes
+            self._extent_bytes += nbytes
+
+    def _check_space(self, nbytes: int) -> None:
+        """Raise OutOfDiskError if an object would take space from the disk's reserve."""
+        try:
+            # The fallback file is sparse, so an extent takes no space until its process writes it.
+            unwritten_bytes = self._extent_bytes
+            with contextlib.suppress(FileNotFoundError):
+                unwritten_bytes -= os.stat(self.extents_path).st_blocks * 512
+            free_bytes, reserve_bytes = disk_space(self.directory)
+        except OSError as error:
+            raise self._out_of_disk(nbytes, str(error)) from error
+        if reserve_bytes and nbytes + max(0, unwritten_bytes) > free_bytes - reserve_bytes:
+            reserve = f"a reserve of {reserve_bytes >> 20} MiB for journals and the GCS"
+            raise self._out_of_disk(nbytes, f"the disk is full, except for {reserve}")
 
     def read_into(self, file: SpilledFile, dest: memoryview) -> None:
         """Read a spilled object.

@@ -21,10 +21,15 @@ class SpillThread:
         self._thread: threading.Thread | None = None
 
     def run(self, job: Callable[[], None]) -> None:
-        """Queue a job."""
+        """Queue a job. If the node has reached its limit of threads, the caller runs the job."""
         if self._thread is None:
-            self._thread = threading.Thread(target=self._work, name="zray-spill", daemon=True)
-            self._thread.start()
+            thread = threading.Thread(target=self._work, name="zray-spill", daemon=True)
+            try:
+                thread.start()
+            except RuntimeError:
+                job()
+                return
+            self._thread = thread
         self._jobs.append(job)
         self._signal.release()
 

@@ -37,7 +37,10 @@ async def collect_job_files(node: Node) -> None:
         for job_id in sorted(set(job_ids) - kept):
             # A large tree would block the event loop.
             thread = threading.Thread(target=_delete, args=(node.directory, job_id), daemon=True)
-            thread.start()
+            try:
+                thread.start()
+            except RuntimeError:
+                break  # The node has reached its limit of threads. The next check tries again.
             while thread.is_alive():
                 await node.loop.sleep(SWEEP_S / 10)
 

@@ -372,14 +372,7 @@ class WorkerPool:
     def memory_bytes(self, process: bytes) -> int:
         """Return the private resident memory of a worker, or 0 if it is dead."""
         worker = self.by_process.get(process)
-        if worker is None or not worker.pid:
-            return 0
-        try:
-            with open(f"/proc/{worker.pid}/statm", "rb") as file:
-                resident, shared = file.read().split()[1:3]
-        except OSError:
-            return 0
-        return (int(resident) - int(shared)) * _PAGE_BYTES
+        return 0 if worker is None else private_bytes(worker.pid)
 
     def forget(self, process: bytes) -> WorkerProcess | None:
         """Remove a disconnected worker, read its last output and close its pipes."""
@@ -450,6 +443,16 @@ class WorkerPool:
             self.zygote.wait()
             return False
         return True
+
+
+def private_bytes(pid: int) -> int:
+    """Return the private resident memory of a process, or 0 if there is no such process."""
+    try:
+        with open(f"/proc/{pid}/statm", "rb") as file:
+            resident, shared = file.read().split()[1:3]
+    except OSError:
+        return 0
+    return (int(resident) - int(shared)) * _PAGE_BYTES
 
 
 def _signal(worker: WorkerProcess, signum: int) -> None:

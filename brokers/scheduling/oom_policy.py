@@ -6,8 +6,10 @@ beyond the typical usage of its function. That task is retried in isolation (ALO
 no other task runs here, or when twice its last size is free. Other tasks do not start while it
 waits for its turn.
 
-The policy never kills an actor, whose state would be lost. It kills nothing if the memory is used
-by processes other than workers. memory_monitor.py supplies the measurements.
+The policy kills an actor only in place of another job's task, and only if the actor will restart,
+uses more than twice the memory that it has requested, and exceeds that request by more than the
+task has. It kills nothing if the memory is used by processes other than workers. memory_monitor.py
+supplies the measurements.
 """
 
 from __future__ import annotations
@@ -17,7 +19,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 
 from zray.protocol import knobs, messages
+from zray.protocol.specs import ActorSpec
+from zray.protocol.units import MEMORY, RESOURCE_UNITS
 
+from ..processes.jobs import job_of
 from ..resources.usage_estimates import UsageEstimates
 from .feasibility import Feasibility
 from .state import SchedulerState
@@ -31,6 +36,8 @@ _VICTIM_DIVISOR = 4
 _CRITICAL_DIVISOR = 4
 """A task that runs alone or cannot be retried is killed only if less than 1/4 of the reserve is
 left, because the memory may be just enough for it."""
+_EXCESS_FACTOR = 2
+"""An actor is far above its request if it uses more than this many times as much."""
 _MEASURE_DIVISOR = 4
 """Workers are not measured while more than 1/4 of the limit is free."""
 _FILL_BYTES_PER_S = 2e9
@@ -79,6 +86,10 @@ class OomPolicy:
         self._is_granted = is_granted
         self.kill_counts: Counter[str] = Counter()
         """The number of killed tasks, by function name."""
+        self.on_kill: Callable[[], str] = lambda: ""
+        """Called before each kill. It returns a clause that names the largest process."""
+        self._actor_requests: dict[bytes, int] = {}
+        """The requested memory of each actor that the policy may kill, by its worker."""
         self._dying_bytes: dict[bytes, int] = {}
         """The memory of each worker that has been told to end and is still alive."""
         self._left_bytes = self._reserve_bytes = 0
@@ -94,6 +105,17 @@ class OomPolicy:
         self._alone_waits_since: float | None = None
         """The time since which an isolated task has been waiting."""
 
+    def actor_starts(self, worker: bytes, spec: ActorSpec, incarnation: int) -> None:
+        """Record an actor that starts in a local worker, whichever node owns it."""
+        policy = spec.restart_policy
+        limits = (spec.max_restarts, -1 if policy is None else policy.max_restarts)
+        # Only the owner node counts restarts. The incarnation is an upper bound of that count.
+        will_restart = all(limit < 0 or incarnation < limit for limit in limits)
+        request = 0 if MEMORY in spec.auto_resources else spec.resources.get(MEMORY, 0)
+        self._actor_requests.pop(worker, None)
+        if request and will_restart and spec.isolation != "shared":
+            self._actor_requests[worker] = request // RESOURCE_UNITS
+
     # -- sampling --------------------------------------------------------------------------------
 
     def workers_to_measure(self, left_bytes: int, limit_bytes: int) -> list[bytes]:
@@ -101,7 +123,8 @@ class OomPolicy:
         if left_bytes * _MEASURE_DIVISOR > limit_bytes and not self._state.checks_memory:
             return []
         idle = [worker.process for pool in self._state.idle.values() for worker in pool]
-        return [*idle, *(worker.process for worker in self._running())]
+        actors = self._actor_requests if left_bytes < reserve_of(limit_bytes) else ()
+        return [*idle, *actors, *(worker.process for worker in self._running())]
 
     def on_sample(
         self, left_bytes: int, limit_bytes: int, sizes: Mapping[bytes, int], now: float
@@ -115,6 +138,8 @@ class OomPolicy:
         self._dying_bytes = {
             each: size for each, size in self._dying_bytes.items() if each in workers
         }
+        for dead in self._actor_requests.keys() - workers.keys():
+            del self._actor_requests[dead]
         self._left_bytes, self._reserve_bytes = left_bytes, reserve_of(limit_bytes)
         self._sizes = sizes
         is_short = left_bytes + sum(self._dying_bytes.values()) < self._reserve_bytes
@@ -274,14 +299,34 @@ class OomPolicy:
             return
         _is_retriable, _is_not_alone, _grown, process = max(victims)
         worker, size = self._state.workers[process], sizes[process]
-        self._dying_bytes[process] = size
+        if actor := self._excessive_actor(worker, sizes):
+            request = self._actor_requests.pop(actor)
+            self._kill(actor, sizes[actor], f" with a request of {request >> 20} MiB")
+            return
         self._alone_bytes = max(self._alone_bytes, 2 * size)
         if worker.outstanding:
             name = worker.outstanding[0].task_class.name
             self.kill_counts[name] += 1
             self._usage.record_usage(name, [0, -1, size])  # The task needs at least this much.
+        self._kill(process, size)
+
+    def _excessive_actor(self, victim: WorkerState, sizes: Mapping[bytes, int]) -> bytes:
+        """Return the worker of the actor to kill in place of a task, or b""."""
+        excesses = [
+            (sizes[actor] - request, actor)
+            for actor, request in self._actor_requests.items()
+            if sizes.get(actor, 0) > _EXCESS_FACTOR * request
+            and job_of(self._state.workers[actor].env) != job_of(victim.env)
+        ]
+        excess, actor = max(excesses, default=(0, b""))
+        return actor if excess > sizes[victim.process] else b""
+
+    def _kill(self, process: bytes, size: int, request: str = "") -> None:
+        self._dying_bytes[process] = size
+        worker = self._state.workers[process]
         worker.oom_reason = (
-            f"memory ran short, and it had {size >> 20} MiB, so its node has stopped it"
+            f"memory ran short, and it had {size >> 20} MiB{request}, so its node has stopped it"
+            + self.on_kill()
         )
         self._state.commands.append(Kill(process, worker.oom_reason))
 

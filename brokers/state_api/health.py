@@ -72,6 +72,7 @@ def problems(node: Node, *, not_repeatable: int) -> Iterator[str]:
     yield from _store(node)
     yield from _disks(node)
     yield from _events(node)
+    yield from node.memory_monitor.problems(node.loop.now)
     yield from node.code_holders.problems()
     if not_repeatable:
         yield (

@@ -91,6 +91,10 @@ def test_a_node_stops_if_its_workers_keep_dying_while_they_start(monkeypatch):
     monkeypatch.setattr(process_death, "announce_death", Mock())
     node = MagicMock(directory="/nonexistent", processes=Processes())
     node.scheduler.workers, node.workers.forget.return_value = {}, None
+    node.scheduler.failed_starts = 2
+    process_death.process_died(node, b"driver", "it has closed its session")
+    node.scheduler.workers[b"worker"] = Mock(state="STARTING", oom_reason="")
+    node.workers.forget.return_value = Mock(fork_error="", exec_error="it crashed", killed=False)
     for failures in (1, 2):
         assert not node.loop.stop.called
         node.scheduler.failed_starts = failures

@@ -56,18 +56,12 @@ def test_pipelined_calls_share_their_syncs(directory, faults):
 
 
 @MODES
-def test_a_full_disk_ends_the_actor_and_loses_no_answered_call(directory, faults, recovery):
+@pytest.mark.parametrize("call", ["room", "sync"])
+def test_an_actor_goes_on_when_its_full_disk_has_space(directory, faults, recovery, call):
     actor = counter(directory, recovery=recovery)
-    answered = get(actor.add.remote())
-    with faults.failing("room", error=errno.ENOSPC, under=directory):
-
-        def call_until_full():
-            nonlocal answered
-            for _ in range(100_000):
-                answered = get(actor.add.remote())
-
-        with pytest.raises(DurabilityError, match="No space left"):
-            call_until_full()
-        with pytest.raises(DurabilityError, match="No space left"):
-            get(counter(directory, recovery=recovery).add.remote())
-    assert get(counter(directory, recovery=recovery).add.remote(0)) == answered
+    count = get(actor.add.remote())
+    with faults.failing(call, error=errno.ENOSPC, under=directory):
+        while faults.failed < 3:
+            last, count = actor.add.remote(), count + 1
+            wait_until(lambda ref=last: zray.wait([ref], timeout=0.1)[0] or faults.failed >= 3, 20)
+    assert get(last) == count

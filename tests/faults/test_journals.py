@@ -100,10 +100,12 @@ def test_a_durable_actor_with_a_replica_outlasts_its_full_disk(
     assert zray.get(late, timeout=20) == list(range(2, 12))
 
 
-def test_durable_keys_with_a_replica_outlast_a_database_that_cannot_grow(
-    cluster: Cluster, faults: Faults
+@pytest.mark.parametrize("survives", ["node", None])
+def test_durable_keys_outlast_a_database_that_cannot_grow(
+    cluster: Cluster, faults: Faults, survives: str | None
 ) -> None:
-    keys: Any = zray.KeyedActors(Padded, name="keys", shards=1, **REPLICATED)
+    options: Any = REPLICATED | {"survives": survives}
+    keys: Any = zray.KeyedActors(Padded, name="keys", shards=1, **options)
     assert zray.get(keys[0].add.remote(), timeout=20) == 1
     (database,) = Path(cluster.nodes[1].directory).rglob("*.keys")
     faults.fail("write", error=errno.ENOSPC, under=database)

@@ -18,9 +18,9 @@ from tests.cluster.nodes import Place
 from tests.multinode.test_crashes import status
 from tests.multinode.test_start_join import start
 from tests.waiting import wait_until
-from zray.errors import GcsUnavailableError
+from zray.errors import GcsUnavailableError, OutOfMemoryError
 from zray.testing import Cluster
-from zray.util import kv
+from zray.util import kv, state
 
 DISK = "24m"
 STEP_S = 0.1
@@ -169,3 +169,54 @@ def test_a_node_that_runs_low_on_descriptors_stops_forking_workers_and_continues
     assert zray.get(next_of.remote(3), timeout=20) == 4
     cluster.remove_node(third)
     assert process.is_running()
+
+
+class Pages:
+    def __init__(self, _key: object = None) -> None:
+        self.count, self.page = 0, b""
+
+    def add(self, page: bytes) -> int:
+        self.count, self.page = self.count + 1, page
+        return self.count
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("is_on_node", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_durable_actors_and_keys_outlast_a_full_disk(
+    place: Place, small_disk: Path, is_on_node: bool, capfd: pytest.CaptureFixture[str]
+) -> None:
+    directory = str(small_disk / "node")
+    assert place.run("start", "--dir", directory, "--num-cpus", "1").returncode == 0
+    durable: Any = is_on_node or str(small_disk / "state")
+    with zray.init(directory):
+        options: Any = {"name": "one", "lifetime": "detached", "recovery": "replay"}
+        one: Any = zray.remote(durable=durable, **options)(Pages).remote()
+        keys: Any = zray.KeyedActors(Pages, name="keys", shards=1, durable=durable)
+        assert zray.get([one.add.remote(b""), keys[0].add.remote(bytes(1 << 20))]) == [1, 1]
+        filler, page = fill(small_disk), bytes(50_000)
+        refs = [keys[key].add.remote(page) for key in range(1, 41)]
+        refs += [one.add.remote(page) for _ in range(5)]
+        wait_until(lambda: "waits until its disk has space" in capfd.readouterr().err, 20)
+        zray.kill(one, no_restart=False)
+        assert zray.wait([refs[39], refs[-1]], timeout=1)[0] == []
+        filler.unlink()
+        assert zray.get(refs, timeout=30) == [1] * 40 + [2, 3, 4, 5, 6]
+
+
+def test_the_error_and_the_status_name_the_actor_that_has_the_memory(place: Place) -> None:
+    place.env["ZRAY_WORKER_MEMORY"] = "256MiB"
+    head = start(place, "--head", "--dir", str(place.folder / "head"), "--num-cpus", "1")
+
+    class Leaker:
+        def leak(self) -> int:
+            self.kept = b"x" * (300 << 20)
+            return int(Path("/proc/self/oom_score_adj").read_text())
+
+    with zray.init(head["directory"]):
+        leaker: Any = zray.remote(num_cpus=0)(Leaker).remote()
+        node_score = int(Path(f"/proc/{head['pid']}/oom_score_adj").read_text())
+        assert zray.get(leaker.leak.remote(), timeout=20) == min(1000, node_score + 500)
+        wait_until(lambda: "largest process is Leaker" in str(state.ask("status")["problems"]))
+        with pytest.raises(OutOfMemoryError, match="largest process was Leaker"):
+            zray.get(zray.remote(max_retries=0)(lambda: time.sleep(60)).remote(), timeout=20)
+        assert "largest process was Leaker" in str(state.ask("status")["problems"])

@@ -6,7 +6,7 @@ The state is out of band because msgpack would copy it, and is limited to 4 GiB.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from zray.protocol.deadlines import Deadline
@@ -80,6 +80,8 @@ class DatabaseAnchor:
         self.timer_count = 0
         self.is_verified = False
         """Whether the file was verified with the journal, which spares its first open that work."""
+        self.on_full: Callable[[OSError], None] | None = None
+        """As Journal.on_full, for the creation of the file."""
 
 
 class AttemptRecord(NamedTuple):

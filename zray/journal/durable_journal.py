@@ -149,17 +149,21 @@ class DurableJournal(Journal):
         self._sequence = 0
         self._synced = (0, 0, 0)
         self._failure: OSError | None = None
-        if os.path.lexists(path):
+        if exists := os.path.lexists(path):
             self._sequence = _cut_torn_tail(path, (intact or verify_journal(path)).seal)
-            super().__init__(path, create=False)
-            self._begin()
-            sync_directory()  # A node may have renamed the file into place.
-            self._report_commit()
-            return
         # A journal appears under its name only when it is complete.
-        super().__init__(f"{path}.new", create=True)
-        partial, self.path = self.path, path
-        self._replace_file(partial)
+        super().__init__(path if exists else f"{path}.new", create=not exists)
+        opened, self.path = self.path, path
+        try:
+            if exists:
+                self._begin()
+                sync_directory()  # A node may have renamed the file into place.
+                self._report_commit()
+            else:
+                self._replace_file(opened)
+        except OSError:
+            self.close()  # The caller tries again for as long as the disk is full.
+            raise
 
     def _begin(self) -> None:
         self.cells.cast("B")[_BOOT_BYTES] = boot_id().ljust(16, b"\0")

@@ -46,6 +46,15 @@ def new_context(thread_count: int = 1) -> Context:
     return context
 
 
+def start_zero_copy_threads() -> None:
+    """Have pyzmq start the threads that free zero-copy frames.
+
+    It would otherwise start them in the middle of the first large message. If a job had reached the
+    limit of processes by then, that message would be torn, or libzmq would abort.
+    """
+    zmq.Frame(bytes(zmq.COPY_THRESHOLD), copy=False)
+
+
 class NodeRouter:
     """The ROUTER on which a node receives from its processes. One thread at a time."""
 

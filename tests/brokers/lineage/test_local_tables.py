@@ -221,3 +221,15 @@ def test_a_name_is_freed_if_its_actor_record_was_lost_to_corruption(tmp_path):
     again = opened(tmp_path)
     assert again.actor_created(b"other", b"", "00", ActorSpec(name="a", detached=True)) is None
     again.close(time.time())
+
+
+def test_only_a_job_with_much_lineage_loses_it_to_the_reserve_of_the_disk(tmp_path, monkeypatch):
+    tables = LocalTables(
+        str(tmp_path), node=bytes(8), durable=False, resources={}, lineage_bytes_max=1 << 30
+    )
+    with monkeypatch.context() as patch:
+        patch.setattr("zray.brokers.lineage.job_logs.disk_space", lambda _path: (400, 1000))
+        assert [tables.reappend_lineage("aa", bytes(600_000)) for _ in range(3)] == [0, -1, -1]
+        assert tables.reappend_lineage("bb", b"small") == 0
+    assert (tables.reappend_lineage("aa", b"later"), tables.write_failures) == (1, 2)
+    tables.close(0.0)

@@ -120,3 +120,17 @@ def test_spill_files_are_removed_at_startup_and_at_close(
     second.write(TWO, LARGE[:10])
     second.close()
     assert not os.path.exists(second.directory)
+
+
+def test_files_and_unwritten_extents_leave_the_reserve(
+    store: SpillStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = os.statvfs_result((1, 1, 8000, 3000, 3000, 0, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _path: disk)
+    store.reserve(1500)
+    with pytest.raises(OutOfDiskError, match="reserve"):
+        store.reserve(501)
+    with pytest.raises(OutOfDiskError, match="reserve"):
+        store.write(ONE, LARGE[:501])
+    store.reserve(-1500)
+    store.write(ONE, LARGE[:2000])

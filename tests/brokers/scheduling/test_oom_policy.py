@@ -23,7 +23,9 @@ from zray.brokers.scheduling.types import (
     WorkerRequest,
 )
 from zray.protocol import messages
+from zray.protocol.ids import JOB_VARIABLE
 from zray.protocol.rows import Batch, Report
+from zray.protocol.specs import ActorSpec
 from zray.protocol.units import CPU, MEMORY, RESOURCE_UNITS
 
 ONE = RESOURCE_UNITS
@@ -390,3 +392,31 @@ def test_a_non_retriable_task_is_killed_only_just_before_the_kernel_would_kill_i
     assert node.die() == 1
     (failed,) = [each for each in node.others if isinstance(each, Fail)]
     assert failed.out_of_memory
+
+
+@pytest.mark.parametrize(
+    ("request_mib", "size_mib", "max_restarts", "job", "is_killed"),
+    [
+        (100, 1500, -1, "bb", True),
+        (100, 1500, 2, "bb", True),
+        (100, 1500, 1, "bb", False),
+        (100, 1500, -1, "", False),
+        (0, 1500, -1, "bb", False),
+        (800, 1500, -1, "bb", False),
+        (100, 700, -1, "bb", False),
+    ],
+)
+def test_a_restartable_actor_far_above_its_request_goes_before_a_small_task_of_another_job(
+    request_mib: int, size_mib: int, max_restarts: int, job: str, is_killed: bool
+) -> None:
+    node, actor = Node(), b"wk-actor"
+    node.submit(1)
+    node.scheduler.worker_forked(actor, ((JOB_VARIABLE, job),))
+    resources = {MEMORY: request_mib * MIB * ONE}
+    spec = ActorSpec(class_name="Leaker", resources=resources, max_restarts=max_restarts)
+    node.scheduler.oom_policy.actor_starts(actor, spec, incarnation=1)
+    node.sizes[actor] = size_mib * MIB
+    for _ in range(2):
+        node.look(t1=1590 - size_mib)
+    victims = [each.worker for each in node.others if isinstance(each, Kill)]
+    assert victims == [actor if is_killed else node.runs[1]]
