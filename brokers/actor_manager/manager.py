@@ -92,9 +92,10 @@ class Start(Struct):
 
 
 class ReleaseGrant(Struct):
-    """Release the resources of an actor in a shared worker."""
+    """Release the resources of an actor in a shared worker, or keep them for its restart."""
 
     grant: Grant
+    actor: ActorId = b""
 
 
 class CancelWorkerRequest(Struct):
@@ -946,7 +947,7 @@ class ActorManager:
             self.by_worker.get(actor.worker, set()).discard(actor.actor)
             actor.last_worker, actor.worker = actor.worker, None
         if actor.grant is not None:
-            self.commands.append(ReleaseGrant(actor.grant))
+            self.commands.append(ReleaseGrant(actor.grant, actor.actor))
             actor.grant = None
 
     def _end(
@@ -1004,6 +1005,14 @@ class ActorManager:
     def may_restart(self, worker: ProcessId) -> bool:
         """Return whether any actor of this worker would restart if the worker died."""
         return any(self.actors[each].restarts_left != 0 for each in self.by_worker.get(worker, ()))
+
+    def restartable_in(self, worker: ProcessId) -> ActorId:
+        """Return the actor that has a worker to itself and may restart in its place, or b""."""
+        for actor in map(self.actors.__getitem__, self.by_worker.get(worker, ())):
+            may_restart = actor.restarts_left or actor.is_reloading
+            if may_restart and not (actor.shared or actor.is_served or actor.is_moving):
+                return actor.actor
+        return b""
 
     def worker_died(
         self,

@@ -26,6 +26,7 @@ from ..objects import types
 from ..processes import outbox
 from ..processes.registry import Process
 from ..scheduling import types as scheduling
+from ..scheduling.kept_grants import KeptGrant
 
 if TYPE_CHECKING:
     from ..node import Node
@@ -403,12 +404,18 @@ def _move_actors(node: Node, command: scheduling.MoveActors) -> None:
 
 
 def _release_grant(node: Node, command: manager.ReleaseGrant) -> None:
+    if command.actor in node.actor_manager.actors:
+        node.scheduler.kept_grants.keep(command.actor, KeptGrant(command.actor, command.grant))
+        return
     node.resources.release(command.grant)
     node.scheduler.schedule()
 
 
 def _record_actor_state(node: Node, command: manager.RecordActorState) -> None:
     actor = node.actor_manager.actors.get(command.actor)
+    is_settled = actor is None or actor.worker is not None
+    if is_settled and node.scheduler.kept_grants.release(command.actor):
+        node.scheduler.schedule()
     node.revival.actor_changed(command.actor)
     if node.cluster is not None:
         node.cluster.actor_failover.on_actor_changed(command.actor)
@@ -557,6 +564,9 @@ _PERFORM: dict[type, Callable[[Any, Any], None]] = {
     types.Resubmit: object_recovery.resubmit,
     scheduling.RequestRemoteWorker: _in_cluster(
         lambda handlers, command: handlers.send_request(command)
+    ),
+    scheduling.WithdrawRequest: _in_cluster(
+        lambda handlers, command: handlers.withdraw_request(command)
     ),
     scheduling.ReturnWorker: _in_cluster(lambda handlers, command: handlers.return_worker(command)),
     scheduling.GrantWorker: _in_cluster(lambda handlers, command: handlers.send_grant(command)),

@@ -239,7 +239,8 @@ def announce_death(
             if _may_report(node, process_id, other):
                 node.sender.send(other, messages.ProcessDied(process_id, text))
     worker = node.scheduler.workers.get(process_id)
-    node.scheduler.worker_died(process_id, text, task_log)
+    restarting = b"" if may_run else node.actor_manager.restartable_in(process_id)
+    node.scheduler.worker_died(process_id, text, task_log, actor=restarting)
     if worker is not None:
         _drop_lineage_if_last(node, job_of(worker.env))
         if ends_with(worker.env) == SHARED_WORKER and node_of(process_id) == node.node_id:

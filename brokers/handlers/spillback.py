@@ -14,7 +14,7 @@ import msgspec
 from zray.errors import RemoteProtocolError
 from zray.net.peer_router import Payload
 from zray.net.unix_stream import Channel
-from zray.protocol import knobs, messages, peer_messages
+from zray.protocol import knobs, messages, peer_messages, version
 from zray.protocol.codec import Decoder, Message, kind_of
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.roles import Role
@@ -108,6 +108,7 @@ class SpillbackHandlers:
         these."""
         cluster.members.on(peer_messages.Offer, self.on_offer)
         cluster.members.on(peer_messages.RequestWorker, self.on_request)
+        cluster.members.on(peer_messages.WithdrawRequest, self.on_withdraw)
         cluster.members.on(peer_messages.WorkerGranted, self.on_grant)
         cluster.members.on(peer_messages.RevokeWorker, self.on_revoke_worker)
         cluster.members.on(peer_messages.Stopped, self.on_stopped)
@@ -166,6 +167,7 @@ class SpillbackHandlers:
         # The queue and its wait drift constantly, so only a change by a factor of two counts.
         queue, wait = row.queue_tasks.bit_length(), row.wait_us.bit_length()
         load = [row.incarnation, available, dict(row.total), queue, wait, row.state, row.devices]
+        load += [row.reclaimable, row.jobs]
         self._reported_at = now
         is_inexact = row.queue_tasks != self._sent_queue_tasks and now >= self._sent_at + _EXACT_S
         if load == self._last_load and not is_inexact:
@@ -238,8 +240,13 @@ class SpillbackHandlers:
             for_actor=message.for_actor,
             may_wait=message.may_queue,
             is_recovery=message.was_lost,
+            is_standing=message.is_standing,
+            replaces=message.replaces,
             now=self._loop.now,
         )
+
+    def on_withdraw(self, node: NodeId, message: peer_messages.WithdrawRequest) -> None:
+        self._scheduler.remote_grants.on_withdraw(node, message.request)
 
     def on_grant(self, node: NodeId, message: peer_messages.WorkerGranted) -> None:
         """Handle WORKER_GRANTED: a node grants a worker, or refuses and sends its current load."""
@@ -268,12 +275,18 @@ class SpillbackHandlers:
                 command.for_actor,
                 command.may_wait,
                 command.is_recovery,
+                command.is_standing and _can_withdraw(),
+                command.replaces,
             ),
         )
         if not sent:
             self._scheduler.spillback.on_grant(
                 command.node, command.request, None, (), self._loop.now
             )
+
+    def withdraw_request(self, command: types.WithdrawRequest) -> None:
+        if _can_withdraw():  # Otherwise the request times out.
+            self._members.send(command.node, peer_messages.WithdrawRequest(command.request))
 
     def add_remote_worker(self, worker: bytes, pid: int) -> None:
         """Register a remote worker as a process that this node can send to."""
@@ -315,7 +328,7 @@ class SpillbackHandlers:
         member.least_lag_s = min(member.least_lag_s, lag_s)
         return lag_s - member.least_lag_s
 
-    def on_worker_died(self, _peer: NodeId, message: peer_messages.WorkerDied) -> None:
+    def on_worker_died(self, peer: NodeId, message: peer_messages.WorkerDied) -> None:
         worker, leases = message.worker, self._cluster.lease_enforcement
         reason = f"{message.reason}, on node {node_of(worker).hex()}"
         worker_state = self._scheduler.workers.get(worker)
@@ -324,6 +337,9 @@ class SpillbackHandlers:
         may_run = not leases.is_settled(worker)  # Another incarnation of its actor may be running.
         self._remove_remote_worker(worker, reason, may_run=may_run, started_calls=message.started)
         leases.remote_worker_died(worker)
+        kept = self._scheduler.kept_grants.by_name.values()
+        if message.is_kept and all(each.worker != worker for each in kept):
+            self._members.send(peer, peer_messages.ReturnWorker(worker, True))
 
     def worker_lost(self, worker: bytes, reason: str) -> None:
         """Handle the loss of the link to a remote worker's node. The worker may still be
@@ -439,7 +455,9 @@ class SpillbackHandlers:
         worker = command.worker
         reason = command.reason.removeprefix(f"worker {worker.hex()} died: ")
         died = (worker, reason, self._started_calls.pop(worker, None), command.out_of_memory)
-        self._members.send(command.node, peer_messages.WorkerDied(*died))
+        self._members.send(command.node, peer_messages.WorkerDied(*died, command.is_kept))
+        if command.node not in self._members:
+            self._scheduler.remote_grants.worker_returned(command.node, worker, spent=True)
 
     def forward_message(self, process: Process, message: Message, header: bytes) -> bool:
         """Forward a granted worker's message to its requester. Return False if this node handles
@@ -475,6 +493,10 @@ class SpillbackHandlers:
             return False
         self._cluster.relays.report(process, lease.requester, packed)
         return True
+
+
+def _can_withdraw() -> bool:
+    return version.in_use() >= peer_messages.WithdrawRequest.since
 
 
 def _decode_forwarded(decoder: Decoder[M], packed: bytes) -> M:

@@ -8,8 +8,13 @@ has confirmed its commit. All messages are idempotent, and are resent until they
 If a node dies, a group that has been ready loses only that node's bundles, which are placed again.
 A group that has never been ready releases all its bundles and starts over.
 
-Groups that do not fit wait in one FIFO queue per demand. Only the first of each queue is planned
-again, and only after the free resources have changed.
+Groups that do not fit wait in one FIFO queue per job and demand. Only the first of each queue is
+planned again, only after the free resources have changed, and the job with the smallest dominant
+share of bundles goes first.
+
+Queued tasks leave nothing free. One group of each job may therefore be planned on resources that
+tasks hold. Its PREPARE then waits for its turn at each node (brokers/scheduling/fair_share.py). Two
+such groups cannot deadlock, because a node refuses the one that no longer fits beside the other.
 """
 
 from __future__ import annotations
@@ -64,6 +69,7 @@ class GroupRecord(Struct, frozen=True):
         attempt: the latest attempt.
         ready_once: the group has been CREATED at some time.
         removed: the group is being removed. The record stays until every node has released it.
+        job: the job whose share the bundles count towards. All detached groups have "".
     """
 
     group: bytes
@@ -73,6 +79,7 @@ class GroupRecord(Struct, frozen=True):
     attempt: int = 0
     ready_once: bool = False
     removed: bool = False
+    job: str = ""
 
     def __post_init__(self) -> None:
         if self.strategy not in STRATEGIES:
@@ -101,6 +108,7 @@ class NodeRequest(Struct, frozen=True):
     Args:
         op: one of those five operations.
         bundles: for PREPARE, the units of each bundle by index.
+        may_wait: for PREPARE, the bundles wait for their turn.
     """
 
     op: GroupOperation
@@ -108,6 +116,8 @@ class NodeRequest(Struct, frozen=True):
     group: bytes
     attempt: int
     bundles: Mapping[int, Mapping[str, int]] = field(default_factory=dict)
+    job: str = ""
+    may_wait: bool = False
 
 
 class Changed(Struct, frozen=True):
@@ -127,6 +137,7 @@ class _Free(Struct):
     incarnation: int
     amounts: dict[str, int]
     devices: Mapping[str, tuple[int, ...]]
+    reclaimable: Mapping[str, int]
 
 
 class _Group:
@@ -141,6 +152,10 @@ class _Group:
         """The plan that is being prepared; empty if there is none."""
         self.incarnations: dict[bytes, int] = {}
         """The incarnation of each node in the plan at the time of planning."""
+        self.may_wait = False
+        """The group has its job's right to wait at the nodes."""
+        self.free: list[_Free] = []
+        """While it waits there, the free resources on which it was last planned."""
         self.prepared: set[bytes] = set()
         self.confirmed: set[BundleLocation] = set()
         """The locations whose nodes have confirmed the commit."""
@@ -176,7 +191,7 @@ class Coordinator:
         self._active: dict[bytes, _Group] = {}
         """The groups that tick() visits: those that are neither complete nor waiting for resources.
         """
-        self._waiting: dict[Hashable, OrderedDict[bytes, _Group]] = {}
+        self._waiting: dict[tuple[str, Hashable], OrderedDict[bytes, _Group]] = {}
         self._free: list[_Free] | None = None
         """The free resources of each node incarnation when no waiting group last fitted."""
         self._incarnations: set[tuple[bytes, int]] = set()
@@ -207,6 +222,7 @@ class Coordinator:
                 for index, node in group.plan.items()
             }
             group.plan = {}
+            self._stop_waiting(group)
             locations = {**planned, **group.record.locations}
             self._save(group, replace(group.record, locations=locations, removed=True))
 
@@ -262,6 +278,7 @@ class Coordinator:
                 for index, planned_node in group.plan.items()
             }
             group.plan, group.retry_s = {}, _RETRY_S
+            self._stop_waiting(group)
             self._save(
                 group, replace(group.record, locations={**group.record.locations, **locations})
             )
@@ -340,6 +357,8 @@ class Coordinator:
     def tick(self, now: float) -> None:
         """Retry plans and resend messages, after time has passed or the load table has changed."""
         self.now = now
+        for group in [each for each in self._active.values() if each.may_wait and each.plan]:
+            self._move_to_free_nodes(group)
         if self._waiting:
             self._plan_waiting()
         for group in list(self._active.values()):
@@ -347,12 +366,44 @@ class Coordinator:
 
     def _free_now(self) -> list[_Free]:
         table = self.table
+        rows = (table.rows[each] for each in table.candidates)
         return [
             _Free(
-                each, table.rows[each].incarnation, table.available(each), table.rows[each].devices
+                row.node, row.incarnation, table.available(row.node), row.devices, row.reclaimable
             )
-            for each in table.candidates
+            for row in rows
         ]
+
+    def _move_to_free_nodes(self, group: _Group) -> None:
+        """Give up waiting at busy nodes if the whole group fits on others now."""
+        before, group.free = group.free, self._free_now()
+        if group.free == before:
+            return
+        busy = set(group.plan.values()) - group.prepared
+        if (found := self._find_plan(group)) and busy.isdisjoint(found.values()):
+            self._abort_attempt(group)
+            self._stop_waiting(group)
+            self._begin_attempt(group, found)
+
+    def _stop_waiting(self, group: _Group) -> None:
+        if group.may_wait:
+            group.may_wait, self._free = False, None  # The job's next group may wait now.
+
+    def _by_share(self, groups: list[_Group]) -> list[_Group]:
+        held = {group.record.job: Counter[str]() for group in groups}
+        if len(held) == 1:
+            return groups
+        for group in self._groups.values():
+            record = group.record
+            if record.job in held and not record.removed:
+                for index in (*record.locations, *group.plan):
+                    held[record.job].update(record.bundles[index].amounts)
+        total = sum((Counter(row.total) for row in self.table.rows.values()), Counter[str]())
+        shares = {
+            job: max((units / max(1, total[name]) for name, units in each.items()), default=0.0)
+            for job, each in held.items()
+        }
+        return sorted(groups, key=lambda group: shares[group.record.job])
 
     def _plan_waiting(self) -> None:
         free = self._free_now()
@@ -361,14 +412,17 @@ class Coordinator:
         self._free = free
         total: Counter[str] = Counter()
         for each in free:
-            total.update(+Counter(each.amounts))
-        for queue in self._waiting.values():
-            group = next(iter(queue.values()))
+            total.update(Counter(each.amounts) + Counter(each.reclaimable))
+        for group in self._by_share([next(iter(each.values())) for each in self._waiting.values()]):
             may_fit = all(units <= total[name] for name, units in group.missing.items())
             if may_fit and self._plan(group):
                 # Plan one at a time: the load table does not yet show what this plan takes from
                 # this node.
                 self._free = None
+                # Jobs with equal shares take turns.
+                job = group.record.job
+                queues = sorted(self._waiting.items(), key=lambda each: each[0][0] == job)
+                self._waiting = dict(queues)
                 return
 
     # -- the protocol ----------------------------------------------------------------------------
@@ -418,8 +472,9 @@ class Coordinator:
             sorted((index, location.node) for index, location in record.locations.items())
         )
         bundles = tuple((*sorted(each.amounts.items()), each.rules) for each in record.bundles)
-        demand = (record.strategy, bundles, placed)
-        if demand in self._waiting or not self._plan(group):
+        demand = record.job, (record.strategy, bundles, placed)
+        if (demand in self._waiting and not group.may_wait) or not self._plan(group):
+            self._stop_waiting(group)
             if self._free != self._free_now():
                 self._free = None  # Otherwise a return to the recorded amounts would go unnoticed.
             del self._active[record.group]
@@ -439,6 +494,23 @@ class Coordinator:
 
     def _plan(self, group: _Group) -> bool:
         """Find nodes for the unplaced bundles and send PREPARE. Return False if they do not fit."""
+        job, rows = group.record.job, self.table.rows.values()
+        may_wait = any(row.reclaimable for row in rows) and not any(
+            each.may_wait and each.record.job == job and each is not group
+            for each in self._active.values()
+        )
+        found = self._find_plan(group)
+        # After a refusal, what looks free is probably just passing from one task to the next.
+        may_wait &= not found or group.retry_s > _RETRY_S
+        if not found and may_wait:
+            found = self._find_plan(group, after_tasks=True)
+        if found:
+            self._stop_waiting(group)
+            group.may_wait = may_wait
+            self._begin_attempt(group, found)
+        return bool(found)
+
+    def _find_plan(self, group: _Group, *, after_tasks: bool = False) -> Plan | None:
         record = group.record
         placed = {index: location.node for index, location in record.locations.items()}
         is_heuristic = record.strategy in (PACK, SPREAD) and len(record.bundles) > 1
@@ -450,13 +522,16 @@ class Coordinator:
                 record.strategy,
                 self.table,
                 placed=placed,
+                after_tasks=after_tasks,
                 seed=self._attempt,
                 budget=budget,
             )
             if new_plan:
                 break
-        if not new_plan:
-            return False
+        return new_plan
+
+    def _begin_attempt(self, group: _Group, new_plan: Plan) -> None:
+        record = group.record
         self._activate(group)
         group.record = replace(record, attempt=self._attempt)
         group.plan = new_plan
@@ -466,7 +541,6 @@ class Coordinator:
         for index, node in new_plan.items():
             self.table.record_sent(node, 0.0, self.now, record.bundles[index].amounts)
         self._send_prepare(group)
-        return True
 
     def _send_prepare(self, group: _Group) -> None:
         group.resend_at = self.now + _RESEND_S
@@ -478,7 +552,15 @@ class Coordinator:
                 if planned_node == node
             }
             self.commands.append(
-                NodeRequest("PREPARE", node, record.group, record.attempt, bundles)
+                NodeRequest(
+                    "PREPARE",
+                    node,
+                    record.group,
+                    record.attempt,
+                    bundles,
+                    record.job,
+                    group.may_wait,
+                )
             )
 
     def _abort_attempt(self, group: _Group) -> None:

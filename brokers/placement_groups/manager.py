@@ -71,7 +71,7 @@ class PlacementGroupManager:
         self._members: Members | None = None
         """None on a standalone node."""
         self.table = GroupTable()
-        self.reservations = Reservations(node.resources)
+        self.reservations = Reservations(node.resources, node.scheduler.claims)
         self.store: GroupStore | None = None
         """None until the first request on a standalone node."""
         self.election = CoordinatorElection(
@@ -304,9 +304,11 @@ class PlacementGroupManager:
     @property
     def due_s(self) -> float:
         """The number of seconds until serve() is due."""
+        if self.reservations.commands:
+            return 0.0
         if self.is_due or self._scheduler.spillback.groups.unknown - self._pending_lookups:
             return 0.0 if self._is_usable() else _QUIET_S
-        if not self.table.specs and not self.reservations.bundles:
+        if self._is_unused:
             return 60.0
         return max(0.0, self._next_tick_at - self._loop.now)
 
@@ -315,9 +317,11 @@ class PlacementGroupManager:
         now, states = self._loop.now, self._scheduler.spillback.groups
         if states.unknown - self._pending_lookups and self._is_usable():
             self._look_up()
+        if self.reservations.commands:  # A scheduling pass has given bundles their turn.
+            self.is_due = True
         if not self.is_due and now < self._next_tick_at:
             return
-        if not self.table.specs and not self.reservations.bundles and not self.is_due:
+        if self._is_unused and not self.is_due:
             self._next_tick_at = now + _QUIET_S
             return
         self._waiting_s = _TICK_S if self.is_due else min(_WAITING_S, 2 * self._waiting_s)
@@ -339,18 +343,31 @@ class PlacementGroupManager:
             wait_s = _TICK_S
         self._next_tick_at = now + (_EVICTING_S if self.reservations.evicting() else wait_s)
 
+    @property
+    def _is_unused(self) -> bool:
+        return not (self.table.specs or self.reservations.bundles or self.reservations.waiting)
+
     def _is_usable(self) -> bool:
         return self.store is not None or self._members is None
 
     # -- this node's bundles ---------------------------------------------------------------------
 
     def on_coordinator_request(
-        self, peer: NodeId, op: str, group: bytes, attempt: int, bundles: Any
+        self,
+        peer: NodeId,
+        op: str,
+        group: bytes,
+        attempt: int,
+        bundles: Any,
+        job: str = "",
+        may_wait: bool = False,
     ) -> None:
         """Pass a request of the coordinator to this node's reservations."""
         local, now = self.reservations, self._loop.now
         if op == "PREPARE":
-            local.prepare(group, attempt, bundles, now, coordinator=peer)
+            local.prepare(
+                group, attempt, bundles, now, coordinator=peer, job=job, may_wait=may_wait
+            )
         elif op == "COMMIT":
             local.commit(group, attempt)
         elif op == "CANCEL":
@@ -366,7 +383,15 @@ class PlacementGroupManager:
 
     def on_group_request(self, peer: NodeId, message: peer_messages.GroupRequest) -> None:
         bundles = {index: read_request(units) for index, units in message.bundles}
-        self.on_coordinator_request(peer, message.what, message.group, message.attempt, bundles)
+        self.on_coordinator_request(
+            peer,
+            message.what,
+            message.group,
+            message.attempt,
+            bundles,
+            message.job,
+            message.may_wait,
+        )
 
     def on_group_removed(self, _peer: NodeId, message: peer_messages.GroupRemoved) -> None:
         self.on_group_gone(message.group, message.reason)
@@ -417,10 +442,17 @@ class PlacementGroupManager:
         """Deliver a request of the local coordinator to this node or to another."""
         node, op, group, attempt = request.node, request.op, request.group, request.attempt
         if node == self._node_id:
-            self.on_coordinator_request(node, op, group, attempt, request.bundles)
+            self.on_coordinator_request(
+                node, op, group, attempt, request.bundles, request.job, request.may_wait
+            )
         elif self._members is not None:
             bundles = [(index, dict(units)) for index, units in request.bundles.items()]
-            self._members.send(node, peer_messages.GroupRequest(op, group, attempt, bundles))
+            self._members.send(
+                node,
+                peer_messages.GroupRequest(
+                    op, group, attempt, bundles, request.job, request.may_wait
+                ),
+            )
 
     def _open_ready(self) -> None:
         before = self._resources.offered

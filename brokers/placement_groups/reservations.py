@@ -11,8 +11,9 @@ any more, manager.py settles it from the table.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Mapping
+from functools import partial
 
 from msgspec import Struct
 
@@ -21,10 +22,14 @@ from zray.protocol.ids import NodeId
 
 from ..resources.bundles import ResourcePools
 from ..resources.node_resources import Grant
+from ..scheduling.claims import BundleRequest, Claims
 
 _INQUIRE_AFTER_S = 2.0
 """The interval at which the node asks the coordinator about a bundle that is still only prepared.
 """
+
+_UNHEARD_S = 5.0
+"""A PREPARE stops waiting for its turn if its coordinator has not repeated it for this long."""
 
 _SETTLED_MAX = knobs.rebuilds(10_000, tiny=1)
 """The number of groups whose last settled attempt is remembered, to reject a late PREPARE. A
@@ -44,6 +49,16 @@ class Bundle(Struct):
     inquire_at: float
     is_evicting: bool = False
     """The group has been removed. The bundle is released when its workers have ended."""
+
+
+class _Attempt(Struct):
+    """A PREPARE that has no vote yet."""
+
+    number: int
+    requested: Mapping[int, Mapping[str, int]]
+    coordinator: NodeId
+    job: str
+    heard_at: float
 
 
 class Prepared(Struct, frozen=True):
@@ -91,10 +106,13 @@ class Reservations:
 
     Args:
         resources: the node's resources, from which the bundles are taken.
+        claims: the other work that waits for them, if there can be any.
     """
 
-    def __init__(self, resources: ResourcePools) -> None:
-        self.resources = resources
+    def __init__(self, resources: ResourcePools, claims: Claims | None = None) -> None:
+        self.resources, self._claims = resources, claims
+        self.waiting: dict[bytes, _Attempt] = {}
+        """By group."""
         self.commands: list[ReservationCommand] = []
         self.bundles: dict[tuple[bytes, int], Bundle] = {}
         self._ready: set[bytes] = set()
@@ -109,6 +127,8 @@ class Reservations:
         now: float,
         *,
         coordinator: NodeId,
+        job: str = "",
+        may_wait: bool = False,
     ) -> None:
         """Reserve all bundles of an attempt or none. Those prepared for older attempts are
         released.
@@ -117,7 +137,13 @@ class Reservations:
             attempt: the attempt number; a larger one is later.
             requested: the units of each bundle, by index.
             coordinator: the node that coordinates this attempt.
+            may_wait: the vote waits until the bundles have their turn.
         """
+        if (waiting := self.waiting.get(group)) is not None:
+            if attempt <= waiting.number:
+                waiting.heard_at = now
+                return
+            self._settle(group, waiting.number)
         if attempt <= self._settled.get(group, -1):
             self.commands.append(Prepared(group, attempt, False))
             return
@@ -131,15 +157,28 @@ class Reservations:
         for bundle in existing:
             if not bundle.committed:
                 self._release(bundle)
-        indexes = sorted(requested)
-        grants = self.resources.acquire_all([requested[index] for index in indexes])
+        self.waiting[group] = _Attempt(attempt, requested, coordinator, job, now)
+        claims, parts = self._claims, [*requested.values()]
+        if claims is not None and may_wait:
+            claims.bundles[group] = BundleRequest(job, parts, partial(self._vote, group))
+        else:
+            total = sum(map(Counter, parts), Counter[str]())
+            self._vote(group, claims is None or claims.is_spare(total))
+
+    def _vote(self, group: bytes, has_turn: bool) -> None:
+        waiting = self.waiting.pop(group)
+        attempt, indexes = waiting.number, sorted(waiting.requested)
+        parts = [waiting.requested[index] for index in indexes]
+        grants = self.resources.acquire_all(parts) if has_turn else None
         if grants is None:
             self._settle(group, attempt)
             self.commands.append(Prepared(group, attempt, False))
             return
         for index, grant in zip(indexes, grants, strict=True):
+            self.resources.charge(grant, waiting.job)
+            inquire_at = waiting.heard_at + _INQUIRE_AFTER_S
             self.bundles[group, index] = Bundle(
-                group, index, attempt, coordinator, grant, False, now + _INQUIRE_AFTER_S
+                group, index, attempt, waiting.coordinator, grant, False, inquire_at
             )
         self.commands.append(Prepared(group, attempt, True))
 
@@ -212,6 +251,9 @@ class Reservations:
 
     def tick(self, now: float) -> None:
         """Ask the coordinator about the bundles that have been prepared for too long."""
+        for group, waiting in list(self.waiting.items()):
+            if now - waiting.heard_at > _UNHEARD_S:
+                self._settle(group, waiting.number)
         inquiries: set[tuple[bytes, int, NodeId]] = set()
         for bundle in self.bundles.values():
             if not bundle.committed and now >= bundle.inquire_at:
@@ -238,6 +280,9 @@ class Reservations:
             self._ready.discard(bundle.group)
 
     def _settle(self, group: bytes, attempt: int) -> None:
+        if group in self.waiting and self.waiting[group].number <= attempt:
+            assert self._claims is not None
+            del self.waiting[group], self._claims.bundles[group]
         last = self._settled.pop(group, -1)
         self._settled[group] = max(last, attempt)
         if len(self._settled) > _SETTLED_MAX:

@@ -36,6 +36,7 @@ def plan(
     *,
     placed: Mapping[int, bytes] | None = None,
     by_total: bool = False,
+    after_tasks: bool = False,
     seed: int = 0,
     budget: Budget | None = None,
 ) -> Plan | None:
@@ -46,11 +47,12 @@ def plan(
         strategy: one of STRATEGIES.
         placed: the nodes of the bundles that are already placed. They constrain the others.
         by_total: plan as if all nodes were idle, to test whether the group is feasible.
+        after_tasks: plan as if the running tasks had ended.
         seed: breaks ties between equivalent nodes.
         budget: limits the backtracking of several calls together.
     """
     placed, budget = placed or {}, budget or Budget()
-    capacity = _Capacity(bundles, table, placed if by_total else {}, by_total, budget)
+    capacity = _Capacity(bundles, table, placed if by_total else {}, by_total, budget, after_tasks)
     nodes = sorted(table.candidates, key=lambda node: hash_fraction(seed, node))
     missing = [index for index in range(len(bundles)) if index not in placed]
     if _has_fractions(bundles) and capacity.has_too_few_gpus(missing):
@@ -72,7 +74,9 @@ def plan(
             result = _spread(missing, nodes, counts, capacity)
     # The heuristics are exact for equal bundles.
     if result is None and _has_fractions(bundles) and any(each != bundles[0] for each in bundles):
-        capacity = _Capacity(bundles, table, placed if by_total else {}, by_total, budget)
+        capacity = _Capacity(
+            bundles, table, placed if by_total else {}, by_total, budget, after_tasks
+        )
         return _backtrack(missing, nodes, bundles, capacity)
     return result
 
@@ -118,11 +122,12 @@ class _Capacity:
         placed: Mapping[int, bytes],
         by_total: bool,
         budget: Budget,
+        after_tasks: bool,
     ) -> None:
         self._bundles = bundles
         self._table = table
         self._free: dict[bytes, dict[str, int]] = {}
-        self._by_total = by_total
+        self._by_total, self._after_tasks = by_total, after_tasks
         self._devices: dict[bytes, list[dict[str, DeviceBins]]] = {}
         """The devices of each node after each take(), so that release() can undo the last one."""
         self.budget = budget
@@ -140,16 +145,17 @@ class _Capacity:
 
     def _free_of(self, node: bytes) -> dict[str, int]:
         if node not in self._free:
-            rows = self._table.rows
-            self._free[node] = (
-                dict(rows[node].total) if self._by_total else self._table.available(node)
-            )
+            table = self._table
+            free = table.room if self._after_tasks else table.available
+            self._free[node] = dict(table.rows[node].total) if self._by_total else free(node)
         return self._free[node]
 
     def _devices_of(self, node: bytes) -> dict[str, DeviceBins]:
         if node not in self._devices:
             row = self._table.rows[node]
             reported = {} if self._by_total else row.devices
+            if self._after_tasks:  # Only the node knows which devices its tasks have.
+                reported = {k: each for k, each in reported.items() if k not in row.reclaimable}
             self._devices[node] = [DeviceBins.of({**idle_devices(row.total), **reported})]
         return self._devices[node][-1]
 

@@ -98,7 +98,7 @@ class GroupSpec(Struct, frozen=True):
 
     def record(self) -> GroupRecord:
         """Return the initial record for the coordinator."""
-        return GroupRecord(self.group, self.strategy, self.requests)
+        return GroupRecord(self.group, self.strategy, self.requests, job=self.job.hex())
 
     def pack(self) -> bytes:
         """Return the stored form. The owner is an optional last field."""
@@ -290,6 +290,7 @@ class GroupTable:
                     decided.attempt,
                     decided.ready_once,
                     decided.removed,
+                    record.job,
                 )
             records.append(record)
         return records

@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from zray.errors import InternalError
 from zray.protocol.accelerators import DEVICE_RESOURCES
+from zray.protocol.units import CPU
 
 from .node_resources import Grant, ResourceSet
 
@@ -61,6 +62,10 @@ def group_of(amounts: Iterable[str]) -> bytes:
 def needs_devices(amounts: Iterable[str]) -> bool:
     """Return whether a request, inside a group or not, asks for GPUs or other devices."""
     return any(name.partition(_SEPARATOR)[0] in DEVICE_RESOURCES for name in amounts)
+
+
+def is_cpu(name: str) -> bool:
+    return name.partition(_SEPARATOR)[0] == CPU
 
 
 def outside_groups(amounts: Mapping[str, int]) -> dict[str, int]:
@@ -235,6 +240,14 @@ class ResourcePools(ResourceSet):
         else:
             key, inner = drawn
             self._open[key].pool.release(inner)
+            self.charged.pop(grant.number, None)
+
+    def held_by(self, grant: Grant) -> Mapping[str, int]:
+        if (drawn := self._bundle_grants.get(grant.number)) is None:
+            return super().held_by(grant)
+        key, inner = drawn
+        has_cpus = CPU in self._open[key].pool.held_by(inner)
+        return {name: n for name, n in grant.amounts.items() if has_cpus or not is_cpu(name)}
 
     @property
     def blocked_count(self) -> int:

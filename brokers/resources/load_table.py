@@ -52,6 +52,8 @@ class NodeLoad:
         state: ALIVE, DRAINING or DEAD. Only an ALIVE node gets work.
         python: the minor version of the node's Python, such as "3.12".
         devices: the free units of each single device, by resource name.
+        reclaimable: the further units that a waiting request can get when tasks end.
+        jobs: the jobs whose tasks run there.
     """
 
     node: bytes
@@ -67,6 +69,8 @@ class NodeLoad:
     state: NodeState = ALIVE
     python: str = PYTHON
     devices: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+    reclaimable: Mapping[str, int] = field(default_factory=dict)
+    jobs: tuple[str, ...] = ()
     slots: float = field(init=False, compare=False)
     """The number of one-CPU tasks that the node runs at once. A node without CPUs counts as 1."""
 
@@ -95,6 +99,8 @@ class NodeLoad:
             self.state,
             self.python,
             dict(self.devices),
+            reclaimable=dict(self.reclaimable),
+            jobs=self.jobs,
         )
 
 
@@ -335,6 +341,16 @@ class LoadTable:
         return all(
             units + held.get(name, 0) <= free.get(name, 0) for name, units in amounts.items()
         )
+
+    def room(self, node: bytes) -> dict[str, int]:
+        """Return the units that a node will have free once its tasks have ended."""
+        room = self.available(node)
+        for name, units in self.rows[node].reclaimable.items():
+            room[name] = room.get(name, 0) + units
+        return room
+
+    def fits_soon(self, node: bytes, amounts: Mapping[str, int]) -> bool:
+        return _covers(self.room(node), amounts)
 
     def is_idle(self, node: bytes) -> bool:
         """Return whether all resources of a node are believed to be free."""

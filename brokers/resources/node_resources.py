@@ -77,6 +77,8 @@ class ResourceSet:
         self._debt: dict[str, int] = {}
         """The overcommitted units by resource name. Zeros are left out."""
         self._next_number = 1
+        self.charged: dict[int, tuple[str, Grant]] = {}
+        """The grants of actors and bundles with their jobs, by number."""
 
     def __repr__(self) -> str:
         parts = [f"{name} {self._free[name]}/{self.total[name]}" for name in sorted(self.total)]
@@ -208,6 +210,17 @@ class ResourceSet:
         self._grants[grant.number] = grant
         return grant
 
+    def charge(self, grant: Grant, job: str) -> None:
+        """Count a grant towards a job's share until it is released."""
+        if grant.amounts:
+            self.charged[grant.number] = job, grant
+
+    def held_by(self, grant: Grant) -> Mapping[str, int]:
+        """Return a grant's amounts, without the CPUs that it has released."""
+        if grant.number not in self._blocked_grants:
+            return grant.amounts
+        return {name: units for name, units in grant.amounts.items() if name != CPU}
+
     def release(self, grant: Grant) -> None:
         """Free a grant's resources, except for CPUs that it has already released."""
         if self._grants.pop(grant.number, None) is None:
@@ -218,6 +231,7 @@ class ResourceSet:
             if name != CPU or grant.number not in self._blocked_grants:
                 self._return(name, units)
         self._blocked_grants.discard(grant.number)
+        self.charged.pop(grant.number, None)
         for device in grant.gpu_ids:
             self._device_free[device] += _device_share(grant.amounts, device)
 

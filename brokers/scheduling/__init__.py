@@ -12,6 +12,10 @@ Files (P = pure state machine, S = does I/O):
     shortlist.py           P  the few keys that a pass tries, if there are thousands
     pipelining.py          P  the window of tasks that each worker gets
     state.py               P  the workers, queues and resources that all parts share
+    fair_share.py          P  the rule that hands out resources: dominant resource fairness
+    claims.py              P  presents all waiting work to that rule, and records its result
+    holders.py             P  each job's share, and the resources that will become free
+    kept_grants.py         P  keeps the resources of a crashed actor for its restart
     worker_requests.py     P  assigns whole workers to actors and to other nodes
     admission.py           P  admission control, and overcommit for recovery work
     feasibility.py         P  whether work may run on this node, or fits on another

@@ -10,7 +10,7 @@ subprocesses, it runs only tasks with the same scheduling key.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 from msgspec import Struct
 
@@ -65,9 +65,12 @@ class ExitingWorkers:
         """Release a worker's grant, or only its CPUs if the worker exits with devices."""
         grant, worker.grant = worker.grant, None
         assert grant is not None
+        self.release_grant(worker.process, grant, is_exiting=is_exiting)
+
+    def release_grant(self, process: bytes, grant: Grant, *, is_exiting: bool) -> None:
         if is_exiting and grant.gpu_ids:
             self._state.resources.release_cpus(grant)
-            self.held[worker.process] = HeldGrant(grant, self._state.now)
+            self.held[process] = HeldGrant(grant, self._state.now)
         else:
             self._state.resources.release(grant)
 
@@ -96,23 +99,26 @@ class ExitingWorkers:
                 return worker
         return None
 
-    def end_lingering(self, evicted: Collection[int] = ()) -> list[WorkerState]:
+    def end_lingering(
+        self, evicted: Collection[int], bundles: list[Mapping[str, int]]
+    ) -> list[WorkerState]:
         """Return the lingering workers that must exit now, among them those with `evicted` grants.
 
-        Placement groups, and nodes with another choice, ask only for free devices. They rely on the
-        timeout.
+        `bundles` are the amounts that placement groups wait for. Nodes with another choice ask only
+        for free devices, and rely on the timeout.
         """
         state, ended = self._state, []
         for process, held in self.held.items():
             if (key := held.lingers_for) is None or process not in state.workers:
                 continue
             is_over = held.grant.number in evicted or ends_with(key.env) in state.ended_jobs
-            if is_over or state.now - held.since > WORKER_IDLE_S or self._is_in_the_way(held):
+            is_over |= state.now - held.since > WORKER_IDLE_S
+            if is_over or self._is_in_the_way(held, bundles):
                 held.lingers_for, held.since = None, state.now
                 ended.append(state.workers[process])
         return ended
 
-    def _is_in_the_way(self, held: HeldGrant) -> bool:
+    def _is_in_the_way(self, held: HeldGrant, bundles: list[Mapping[str, int]]) -> bool:
         """Return whether work that the worker can't run lacks a device or what else it holds."""
         state, resources = self._state, self._state.resources
         requests = [each.amounts for each in state.queues.next_keys() if not held.suits(each)]
@@ -121,7 +127,7 @@ class ExitingWorkers:
             (needs_devices(each) or each.keys() & held.grant.amounts.keys() - {CPU})
             and not resources.fits({name: units for name, units in each.items() if name != CPU})
             and not resources.infeasible(each)
-            for each in requests
+            for each in requests + bundles
         )
 
     def release_ended(self) -> bool:

@@ -37,6 +37,8 @@ class Feasibility:
         """Return whether a task with this key may start here now, given an idle worker."""
         if (self._state.checks_memory or key.throttle) and not self.memory_allows(key):
             return False
+        if self._state.allowances and not self._state.allowances.get(key, 1):
+            return False
         # The common case comes first, because this runs for every batch.
         return (
             self._state.resources.fits(key.amounts)
@@ -45,11 +47,15 @@ class Feasibility:
 
     def request_fits_here(self, request: WorkerRequest) -> bool:
         """Return whether a worker request may be served on this node now."""
+        state, needs = self._state, request.resources if request.is_admitted else request.needs
         return (
-            not (self._state.memory_is_low and self.memory_blocks_requests())
-            and self.admission.fits(request.placement, is_recovery=request.is_recovery)
-            and self.admission.fits(request.resources, is_recovery=request.is_recovery)
-            and self.may_run_here(request.where, request.placement)
+            state.allowances.get(request.actor, 1) > 0
+            and not (state.memory_is_low and self.memory_blocks_requests())
+            and (
+                request.has_kept_grant
+                or self.admission.fits(needs, is_recovery=request.is_recovery)
+            )
+            and self.may_run_here(request.where, needs)
         )
 
     def may_run_here(self, where: NodeConstraints, amounts: Mapping[str, int]) -> bool:
@@ -88,13 +94,6 @@ class Feasibility:
             bool(key.where.group)
             or self.may_run_here(key.where, key.amounts)
             or any(request.may_run_on(table, node) for node in table.candidates)
-        )
-
-    def others_wait(self, key: SchedulingKey) -> bool:
-        """Return whether feasible tasks with another key are queued."""
-        queues = self._state.queues
-        return queues.task_count > queues.counts.get(key, 0) and any(
-            other != key and self.is_feasible(other) for other in queues.next_keys()
         )
 
     def cpus_exhausted(self, key: SchedulingKey) -> bool:

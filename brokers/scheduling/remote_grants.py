@@ -1,32 +1,36 @@
 """The grantor side of spillback: leases this node's workers to other nodes.
 
 A requester gets a free worker together with the resources that it asked for, and keeps both until
-it returns the worker or one of the two nodes dies. A request that cannot be met at once is refused,
-unless the requester has no alternative; then it may wait here for its turn.
+it returns the worker or one of the two nodes dies. A request is a claim like any local one
+(claims.py). If it does not have the turn, it is refused unless it may wait.
 
-If local work or another requester waits, this node revokes leases. A revocation is only a request:
-the requester returns the worker when its current task has finished.
+This node revokes the leases that the rule of fair_share.py would give to waiting work. A revocation
+is only a request: the requester returns the worker when its current task has finished.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from msgspec import Struct
 
 from zray.errors import RemoteProtocolError
-from zray.protocol import messages, peer_messages
+from zray.protocol import messages, peer_messages, version
 from zray.protocol.runtime_env import preload_of
 
-from ..processes.jobs import Environment
+from ..processes.jobs import Environment, job_of
 from ..resources.bundles import group_of
 from ..resources.node_resources import Grant
+from .claims import Claims
+from .fair_share import Claim
 from .feasibility import Feasibility
+from .holders import Account
 from .idle_offers import IdleOffers
+from .kept_grants import KeptGrant, KeptGrants
 from .state import SchedulerState
-from .types import RUNNING, GrantedWorkerDied, GrantWorker, Kill, WorkerRequest
+from .types import RUNNING, GrantedWorkerDied, GrantWorker, Kill, WorkerRequest, WorkerState
 
 _REVOKE_AFTER_S = 0.005
 """Leases of busy workers are revoked after work has waited here for this long."""
@@ -34,12 +38,11 @@ _REVOKE_IDLE_INTERVAL_S = 0.01
 """The minimum interval between two revocations of idle workers."""
 _REQUEST_TIMEOUT_S = 1.0
 """A request that has waited this long is refused, so that its node considers other nodes again."""
-
-
-MissingWorkers = dict[bytes, Counter[bytes]]
-"""The number of missing workers by placement group and then by the node that needs them (b"" for
-this node). Groups count separately, because a worker in a bundle is of no use outside it."""
-_THIS_NODE = b""
+_KEEPS_SINCE = 6
+"""The first protocol version in which a requester returns a dead worker."""
+_TERM_S = 1.0
+"""A lease ends after this time if a claim starves. Only so does that claim get passed over and age.
+"""
 
 
 class PendingRequest(Struct):
@@ -48,9 +51,9 @@ class PendingRequest(Struct):
     requester: bytes
     number: int
     deadline: float
-    for_actor: bool
-    is_recovery: bool
     preloads: bool
+    is_standing: bool
+    request: WorkerRequest
 
 
 class RemoteLease(Struct):
@@ -60,17 +63,11 @@ class RemoteLease(Struct):
     for_actor: bool
     group: bytes
     """The placement group whose bundle the worker draws from, or b""."""
+    granted_at: float = 0.0
     is_revoked: bool = False
     exit_messages: tuple[messages.ActorExit, ...] = ()
     """The worker's ACTOR_EXIT messages. They are kept because the owner node may die before it
     receives them."""
-
-    def would_help(self, missing: MissingWorkers) -> bool:
-        """Return whether ending this lease would help a node other than its holder."""
-        requesters = missing.get(self.group)
-        return (
-            not self.for_actor and requesters is not None and requesters.keys() != {self.requester}
-        )
 
 
 class _OnReturned(Protocol):
@@ -91,13 +88,15 @@ class RemoteGrants:
         state: SchedulerState,
         feasibility: Feasibility,
         *,
+        claims: Claims,
+        kept_grants: KeptGrants,
         offers: IdleOffers,
         schedule: Callable[[], None],
         on_returned: _OnReturned,
     ) -> None:
         self._state = state
         self._feasibility = feasibility
-        self._offers = offers
+        self._claims, self._kept_grants, self._offers = claims, kept_grants, offers
         self._schedule = schedule
         self._on_returned = on_returned
         self.leases: dict[bytes, RemoteLease] = {}
@@ -105,7 +104,7 @@ class RemoteGrants:
         self.pending: dict[bytes, PendingRequest] = {}
         """By the name of the WorkerRequest that represents each one in the scheduler."""
         self.grant_count = 0
-        self._missing_since = 0.0
+        self._checked_at = 0.0
         self._idle_revoked_at = 0.0
 
     # -- requests --------------------------------------------------------------------------------
@@ -122,63 +121,83 @@ class RemoteGrants:
         may_wait: bool,
         now: float,
         is_recovery: bool = False,
+        is_standing: bool = False,
+        replaces: bytes | None = None,
     ) -> None:
         """Handle REQUEST_WORKER: grant a worker, queue the request, or refuse it.
 
         Raises RemoteProtocolError if a request with this number is still pending.
         """
         state = self._state
-        name = requester + number.to_bytes(8, "big")
+        name = _name_of(requester, number)
         if name in self.pending:
             raise RemoteProtocolError(
                 f"REQUEST_WORKER {number} of {requester.hex()} is already pending"
             )
-        if may_wait:
-            waits = any(
-                pending.requester == requester
-                and pending.is_recovery == is_recovery
-                and not self._fits(pending_name)
-                for pending_name, pending in self.pending.items()
-            )
-            infeasible = state.resources.infeasible
-            refused = waits or bool(infeasible(placement)) or bool(infeasible(resources))
-        else:
-            fits = state.resources.fits(placement) and state.resources.fits(resources)
-            # Other waiting work does not compete for the resources of a placement group.
-            waits = not group_of(resources) and state.has_demand
-            refused = waits or not fits
-        # A request without an alternative may wait for memory.
-        refused |= state.memory_is_low and not may_wait
-        if refused or state.is_stopping or not state.accepts_work:
-            state.commands.append(GrantWorker(requester, number, None))
-            self._offers.request_refused(requester, now)
-            self._revoke_idle({group_of(resources): Counter([requester])}, now)
-            return
-        preloads = bool(preload_of(dict(env)))
-        self.pending[name] = PendingRequest(
-            requester, number, now + _REQUEST_TIMEOUT_S, for_actor, is_recovery, preloads
-        )
+        state.now = now
         request = WorkerRequest(
-            name, placement, resources, env, is_remote=True, is_recovery=is_recovery
+            name, placement, resources, env, requester=requester, is_recovery=is_recovery
         )
         request.is_for_tasks = not for_actor
-        state.worker_requests.append(request)
-        self._schedule()
+        if replaces is not None and self._is_kept_for(requester, replaces):
+            self._kept_grants.keep(name, self._kept_grants.by_name.pop(replaces))
+            self._kept_grants.attach(request)
+        is_possible = state.accepts_work and not (
+            state.is_stopping
+            or state.resources.infeasible(request.needs)
+            # A request without an alternative may wait for memory.
+            or (state.memory_is_low and not may_wait)
+        )
+        may_wait = may_wait and not any(
+            _are_alike(each.request, request) and not self._fits(each)
+            for each in self.pending.values()
+        )
+        preloads = bool(preload_of(dict(env)))
+        pending = self.pending[name] = PendingRequest(
+            requester, number, now + _REQUEST_TIMEOUT_S, preloads, is_standing, request
+        )
+        if is_possible and (may_wait or self._fits(pending)):
+            state.worker_requests.append(request)
+            self._schedule()
+            if may_wait or name not in self.pending or self._fits(pending):
+                return
+        self._refuse(pending)
+        self._offers.request_refused(requester, now)
+        group = group_of(resources)
+        self._revoke_idle(lambda each: each.group == group and each.requester != requester, now)
 
-    def _revoke_idle(self, missing: MissingWorkers, now: float) -> None:
+    def on_withdraw(self, requester: bytes, number: int) -> None:
+        """Handle WITHDRAW_REQUEST, which may have crossed the reply."""
+        if (name := _name_of(requester, number)) in self.pending:
+            self._drop(name)
+
+    def _refuse(self, pending: PendingRequest) -> None:
+        self._state.commands.append(GrantWorker(pending.requester, pending.number, None))
+        self._drop(pending.request.actor)
+
+    def _drop(self, *names: bytes) -> None:
+        is_changed = False
+        for name in names:
+            del self.pending[name]
+            is_changed |= self._state.cancel_request(name) | self._kept_grants.release(name)
+        if is_changed:
+            self._schedule()
+
+    def _revoke_idle(self, is_wanted: Callable[[RemoteLease], bool], now: float) -> None:
         """Revoke the leases of idle workers that other work could use at once."""
         if now < self._idle_revoked_at + _REVOKE_IDLE_INTERVAL_S:
             return
         self._idle_revoked_at = now
         for worker, lease in self.leases.items():
-            if not lease.is_revoked and lease.would_help(missing):
+            if not (lease.is_revoked or lease.for_actor) and is_wanted(lease):
                 self._revoke(worker, lease, if_idle=True)
 
-    def _fits(self, name: bytes) -> bool:
-        return any(
-            request.actor == name and self._feasibility.request_fits_here(request)
-            for request in self._state.worker_requests
-        )
+    def _fits(self, pending: PendingRequest) -> bool:
+        return self._feasibility.request_fits_here(pending.request)
+
+    def _is_kept_for(self, requester: bytes, worker: bytes) -> bool:
+        kept = self._kept_grants.by_name.get(worker)
+        return kept is not None and kept.peer == requester
 
     def grant(self, request: WorkerRequest, worker: bytes, grant: Grant) -> None:
         """Grant the worker that the scheduler has found for a remote request."""
@@ -186,7 +205,10 @@ class RemoteGrants:
         self.grant_count += 1
         self._offers.worker_granted()
         self.leases[worker] = RemoteLease(
-            pending.requester, pending.for_actor, group_of(request.resources)
+            pending.requester,
+            not request.is_for_tasks,
+            group_of(request.resources),
+            self._state.now,
         )
         self._state.commands.append(
             GrantWorker(pending.requester, pending.number, worker, grant.gpu_ids)
@@ -208,7 +230,8 @@ class RemoteGrants:
 
     def _revoke(self, worker: bytes, lease: RemoteLease, *, if_idle: bool) -> None:
         """Ask the requester to return a worker. With `if_idle`, a busy worker may stay."""
-        lease.is_revoked |= not if_idle
+        if not if_idle:
+            lease.is_revoked, self._state.workers[worker].revoked_at = True, self._state.now
         self._state.commands.send(lease.requester, peer_messages.RevokeWorker(worker, if_idle))
 
     def runs_tasks(self, worker: bytes) -> bool:
@@ -227,6 +250,9 @@ class RemoteGrants:
         if self.is_granted_to(requester, worker):
             del self.leases[worker]
             self._on_returned(worker, spent=spent)
+        elif self._is_kept_for(requester, worker):
+            self._kept_grants.release(worker)
+            self._schedule()
 
     def on_end_worker(self, requester: bytes, worker: bytes) -> None:
         """Handle KILL_WORKER: kill a worker for its requester. The lease ends when the worker
@@ -247,10 +273,10 @@ class RemoteGrants:
                 actor_workers.append(worker)
             else:
                 self.abandon(worker, "the node that had leased it is gone")
-        for name, pending in list(self.pending.items()):
-            if pending.requester == node:
-                del self.pending[name]
-                self._state.cancel_request(name)
+        self._drop(*(name for name, each in self.pending.items() if each.requester == node))
+        if self._kept_grants.by_name:
+            self._kept_grants.node_lost(node)
+            self._schedule()
         return actor_workers
 
     def abandon(self, worker: bytes, reason: str) -> None:
@@ -264,73 +290,98 @@ class RemoteGrants:
             worker_state.blameless = worker_state.retiring = True
             self._state.commands.append(Kill(worker, reason))
 
-    def worker_died(self, worker: bytes, reason: str, *, lacks_memory: bool = False) -> None:
-        """Notify the requester if the dead worker was leased to another node."""
-        lease = self.leases.pop(worker, None)
-        if lease is not None:
-            self._state.commands.append(
-                GrantedWorkerDied(lease.requester, worker, reason, lacks_memory)
-            )
+    def worker_died(self, worker: WorkerState, reason: str) -> None:
+        """Notify the requester of a granted worker's death, and keep the resources of an actor."""
+        if (lease := self.leases.pop(worker.process, None)) is None:
+            return
+        died = GrantedWorkerDied(lease.requester, worker.process, reason, bool(worker.oom_reason))
+        if lease.for_actor and worker.grant is not None and worker.grant.amounts:
+            died.is_kept = version.in_use() >= _KEEPS_SINCE
+        if died.is_kept:
+            kept, worker.grant = KeptGrant(worker.process, worker.grant, lease.requester), None
+            self._kept_grants.keep(worker.process, kept)
+        self._state.commands.append(died)
 
     # -- timeouts --------------------------------------------------------------------------------
 
     @property
     def needs_tick(self) -> bool:
         """Whether a lease may have to be revoked soon, for a remote request or a local task."""
-        if not self.leases:
-            return False
-        if self._state.queues.task_count:
-            return True
-        waiting = {each.requester for each in self.pending.values()}
-        return (
-            bool(waiting) and len(waiting | {each.requester for each in self.leases.values()}) > 1
+        return bool(self.leases) and any(
+            not (lease.for_actor or lease.is_revoked) and lease.requester != claim.requester
+            for claim in self._claims.waiting()
+            for lease in self.leases.values()
         )
 
     def tick(self, now: float) -> None:
         """Refuse expired requests, and revoke leases that waiting work needs."""
-        for name, pending in list(self.pending.items()):
-            # A request that lacks only a template's imports would wait for them anywhere.
-            if now > pending.deadline and not (pending.preloads and self._fits(name)):
-                del self.pending[name]
-                self._state.cancel_request(name)
-                self._state.commands.append(GrantWorker(pending.requester, pending.number, None))
-        has_local_requests = len(self._state.worker_requests) > len(self.pending)
-        is_contended = self.needs_tick or (has_local_requests and bool(self.leases))
-        missing = self._missing_workers() if is_contended else None
-        if not missing:
-            self._missing_since = now
+        if not (self.pending or self.leases) or now < self._checked_at + _REVOKE_AFTER_S / 2:
             return
-        self._revoke_idle(missing, now)
-        if now - self._missing_since >= _REVOKE_AFTER_S:
-            self._revoke_busy(missing)
+        self._state.now = now
+        for pending in list(self.pending.values()):
+            if now > pending.deadline and pending.request.actor in self.pending:
+                if self._may_stay(pending):
+                    pending.deadline = now + _REQUEST_TIMEOUT_S
+                else:
+                    self._refuse(pending)
+        waiting = list(self._claims.waiting()) if self.leases else []
+        if not waiting:
+            return
+        self._checked_at = now
+        self._revoke_idle(
+            lambda lease: any(
+                each.group == lease.group and each.requester != lease.requester for each in waiting
+            ),
+            now,
+        )
+        held = self._claims.holders.by_account()
+        for claim in waiting:
+            if now - claim.since >= _REVOKE_AFTER_S:
+                self._revoke_for(claim, held, now)
 
-    def _missing_workers(self) -> MissingWorkers:
-        """Count the workers that local work and pending requests could use at once."""
-        state = self._state
-        missing: MissingWorkers = {}
-        for request in state.worker_requests:
-            if not self._feasibility.request_fits_here(request):
-                requester = (
-                    self.pending[request.actor].requester if request.is_remote else _THIS_NODE
-                )
-                missing.setdefault(group_of(request.resources), Counter())[requester] += 1
-        for key in state.queues.next_keys():
-            may_run_here = self._feasibility.may_run_here(key.where, key.amounts)
-            if may_run_here and not state.resources.fits(key.amounts):
-                count = state.queues.counts[key]
-                missing.setdefault(key.where.group, Counter())[_THIS_NODE] += count
-        return missing
+    def _may_stay(self, pending: PendingRequest) -> bool:
+        claim = self._claims.by_name.get(pending.request.actor)
+        if self._fits(pending):
+            # A request that lacks only a template's imports would wait for them anywhere.
+            has_just_won = claim is not None and pending.is_standing and not claim.is_stalled
+            return pending.preloads or pending.request.has_kept_grant or has_just_won
+        return pending.is_standing and claim is not None and self._claims.awaits_tasks(claim)
 
-    def _revoke_busy(self, missing: MissingWorkers) -> None:
-        still_missing = {group: requesters.total() for group, requesters in missing.items()}
-        for lease in self.leases.values():
-            if lease.is_revoked and lease.group in still_missing:
-                still_missing[lease.group] -= 1
-        for worker, lease in self.leases.items():
-            is_useful = not lease.is_revoked and lease.would_help(missing)
-            if is_useful and still_missing[lease.group] > 0:
-                still_missing[lease.group] -= 1
-                self._revoke(worker, lease, if_idle=False)
+    def _revoke_for(self, claim: Claim, held: Mapping[Account, Counter[str]], now: float) -> None:
+        """Revoke the leases whose resources would go to this claim."""
+        holders = self._claims.holders
+        leased = [
+            (worker, lease, grant.amounts)
+            for worker, grant in holders.tasks().items()
+            if (lease := self.leases.get(worker.process)) and claim.competes_with(grant.amounts)
+        ]
+        if not leased:
+            return
+        missing = Counter({name: units * claim.count for name, units in claim.needs.items()})
+        missing -= Counter(self._state.resources.offered)
+        # The first lease to be revoked may have the longest task.
+        is_late, is_served = now - claim.since > _TERM_S, self._claims.is_served(claim)
+        share, rest = holders.dominant_share(held[claim.account]), dict(held)
+        for worker, lease, amounts in sorted(leased, key=lambda each: not each[1].is_revoked):
+            account = job_of(worker.env), lease.group
+            after = rest[account] - Counter(amounts)
+            if (account, lease.requester, amounts) == (
+                claim.account,
+                claim.requester,
+                claim.holds,
+            ) and not claim.is_lasting:
+                continue  # The requester only wants more of the same.
+            if account == claim.account:
+                is_due = lease.requester != claim.requester
+            else:  # Jobs take turns on a worker only if one of them would otherwise have none.
+                excess = holders.dominant_share(after) - share
+                is_due = excess > 0 or (excess == 0 and not is_served)
+            has_expired = is_late and not is_served and now - lease.granted_at > _TERM_S
+            is_useful = is_late or bool(missing and (claim.group or missing.keys() & amounts))
+            if not lease.is_revoked and is_useful and (is_due or has_expired or claim.is_urgent):
+                self._revoke(worker.process, lease, if_idle=False)
+            if lease.is_revoked and not worker.blocked:
+                rest[account], missing = after, missing - Counter(amounts)
 
     def check(self) -> None:
         workers = self._state.workers
@@ -342,3 +393,21 @@ class RemoteGrants:
             assert not worker_state.outstanding, "a granted worker has a local task"
         waiting = {request.actor for request in self._state.worker_requests if request.is_remote}
         assert waiting == set(self.pending), "the pending requests differ from the scheduler's"
+
+
+def _name_of(requester: bytes, number: int) -> bytes:
+    return requester + number.to_bytes(8, "big")
+
+
+def _are_alike(one: WorkerRequest, other: WorkerRequest) -> bool:
+    """Return whether two requests stand for the same kind of work, so that only one may wait."""
+    return (
+        (one.requester, one.is_recovery, one.is_for_tasks, one.resources, one.placement)
+        == (
+            other.requester,
+            other.is_recovery,
+            other.is_for_tasks,
+            other.resources,
+            other.placement,
+        )
+    ) and job_of(one.env) == job_of(other.env)

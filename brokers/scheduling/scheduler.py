@@ -8,13 +8,15 @@ dependencies, so everything queued here is runnable.
 A submitted batch is queued as one Range, in the queue of its SchedulingKey (resources, environment
 and placement constraints). After every event, schedule() makes one pass:
 
-1. It serves worker requests, by which actors and other nodes get whole workers
+1. It divides the free resources among all waiting work, by dominant resource fairness
+   (fair_share.py, claims.py).
+2. It serves worker requests, by which actors and other nodes get whole workers
    (worker_requests.py).
-2. It visits the queues round robin, or a shortlist of them if there are many (shortlist.py). It
+3. It visits the queues round robin, or a shortlist of them if there are many (shortlist.py). It
    splits a range off for an idle worker, or else for the least busy worker of the same key.
    Tasks are pipelined: a worker gets a window of work, by the measured duration of the function and
    the round trip to its node (pipelining.py).
-3. If resources are free but no worker is idle, it forks workers.
+4. If resources are free but no worker is idle, it forks workers.
 
 Five mechanisms correct these decisions:
 
@@ -23,8 +25,7 @@ Five mechanisms correct these decisions:
   while another worker is idle (work_stealing.py).
 - Spillback leases a worker from another node for work that has waited 5 ms or cannot run here. The
   scheduler then treats that worker as its own (spillback.py, remote_grants.py).
-- A worker lease lets a client send short tasks directly to a worker. Waiting clients and the queues
-  take turns (worker_leases.py).
+- A worker lease lets a client send short tasks directly to a worker (worker_leases.py).
 - Speculative execution starts a second attempt of a straggler, if its function allows that
   (speculation.py).
 
@@ -41,6 +42,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -56,14 +58,17 @@ from zray.protocol.units import CPU
 
 from ..processes.jobs import ends_with, is_plain, job_of
 from ..resources.node_resources import ResourceSet
-from ..resources.node_selection import ANYWHERE, SPREAD, Locality
+from ..resources.node_selection import ANYWHERE, DEFAULT, SPREAD, Locality
 from .admission import Admission
 from .auto_resources import AutoResources
 from .bundle_affinity import BundleAffinity
+from .claims import Claims
 from .exiting_workers import ExitingWorkers
 from .feasibility import Feasibility
 from .group_states import GroupStates
+from .holders import PATIENCE_S
 from .idle_offers import IdleOffers
+from .kept_grants import KeptGrant, KeptGrants
 from .load_failures import LoadRetries, avoid_nodes
 from .oom_policy import OomPolicy
 from .pipelining import Pipelining
@@ -139,19 +144,25 @@ class Scheduler:
         self.feasibility = Feasibility(state, node, labels or {}, admission)
         groups = GroupStates()
         self.bundle_affinity = BundleAffinity(state, self.feasibility.table)
-        self.leases = WorkerLeases(state)
+        self.exiting_workers = ExitingWorkers(state, has_processes)
+        self.kept_grants = KeptGrants(state, self.exiting_workers, has_processes)
+        self.claims = Claims(state, self.feasibility, self.exiting_workers)
+        self.leases = WorkerLeases(state, self.claims, self.schedule)
         self.idle_offers = IdleOffers(state, self.feasibility.table)
         self.remote_grants = RemoteGrants(
             state,
             self.feasibility,
+            claims=self.claims,
+            kept_grants=self.kept_grants,
             offers=self.idle_offers,
             schedule=self.schedule,
             on_returned=self._worker_returned,
         )
-        self.exiting_workers = ExitingWorkers(state, has_processes)
         self._request_queue = WorkerRequestQueue(
             state,
             self.feasibility,
+            claims=self.claims,
+            kept_grants=self.kept_grants,
             remote_grants=self.remote_grants,
             fork=self._fork,
             resume_lingering=self.exiting_workers.resume,
@@ -179,6 +190,7 @@ class Scheduler:
             state,
             self.feasibility,
             groups,
+            claims=self.claims,
             work_stealing=self.work_stealing,
             schedule=self.schedule,
             is_partitioned=is_partitioned,
@@ -339,17 +351,26 @@ class Scheduler:
             self.schedule()
 
     def worker_died(
-        self, process: bytes, reason: str, task_log: AtMostOnceRecord | None = None
+        self,
+        process: bytes,
+        reason: str,
+        task_log: AtMostOnceRecord | None = None,
+        *,
+        actor: bytes = b"",
     ) -> WorkerState | None:
         """Remove a dead worker, and retry or fail its tasks.
 
         Args:
             task_log: the worker's log of at-most-once tasks.
+            actor: the worker's own actor, if that may restart. It keeps its resources.
         """
         worker = self.workers.pop(process, None)
         if worker is None:
             return None
-        self.remote_grants.worker_died(process, reason, lacks_memory=bool(worker.oom_reason))
+        self.remote_grants.worker_died(worker, reason)
+        if actor:
+            self.kept_grants.keep(actor, KeptGrant(process, worker.grant, worker.grantor or b""))
+            worker.grant = None
         self.spillback.forget(process)
         if worker.state == STARTING:
             self.state.startup_ended(worker)
@@ -378,6 +399,7 @@ class Scheduler:
     def evict(self, grants: Collection[int], reason: str) -> list[bytes]:
         """Kill the workers that hold these grants. Return the nodes that had leased any of them."""
         self._end_lingering(grants)
+        self.kept_grants.evict(grants)
         requesters = []
         for process, worker in self.workers.items():
             if worker.grant is None or worker.grant.number not in grants or worker.blameless:
@@ -409,6 +431,7 @@ class Scheduler:
             self._refill_pool()
             self.schedule()
         self._end_lingering()
+        self.claims.sweep()
         released_cpus = self.feasibility.admission.tick()
         should_retry = (
             self.exiting_workers.enforce_timeouts(now)
@@ -416,12 +439,10 @@ class Scheduler:
             or self.auto_resources.has_trials
         )
         should_retry |= self._tend_many_keys(now)
-        if (
-            released_cpus
-            or should_retry
-            or any(request.is_recovery for request in self.worker_requests)
-        ):
-            self.schedule()  # The blocked tasks that hold the resources may have timed out by now.
+        if released_cpus or should_retry or self.claims.by_name or self.kept_grants.by_name:
+            self.schedule()  # The tasks that hold the resources may have timed out by now.
+        # A worker that was slow to start must last until its work has the turn again.
+        awaited = {claim.env for claim in self.claims.waiting() if not is_plain(claim.env)}
         spare = sum(len(pool) for env, pool in self.idle.items() if is_plain(env)) - self.pool_size
         if self.ended_jobs:  # Forget an ended job once its last worker is gone.
             self.state.drop_keys(lambda key: ends_with(key.env) in self.ended_jobs)
@@ -429,7 +450,10 @@ class Scheduler:
             self.ended_jobs.intersection_update([*map(job_of, used), *map(ends_with, used)])
         for env, pool in list(self.idle.items()):
             plain = is_plain(env) and ends_with(env) not in self.ended_jobs
-            while pool and now - pool[0].idle_since > idle_s and (spare > 0 or not plain):
+            kept = env in awaited
+            while (
+                len(pool) > kept and now - pool[0].idle_since > idle_s and (spare > 0 or not plain)
+            ):
                 self._end_idle(pool)
                 spare -= plain
             if not pool:
@@ -477,6 +501,9 @@ class Scheduler:
 
     def request_worker(self, request: WorkerRequest) -> None:
         """Queue an actor's request for a worker and resources, or refuse it if it is infeasible."""
+        request.requested_at = self.state.now
+        if request.actor in self.kept_grants.by_name:
+            self._return_to_kept(request)
         if request.where is not ANYWHERE:
             self.spillback.spread_actor(request)
             reason = self.spillback.why_unschedulable(request.where, request.placement)
@@ -487,7 +514,31 @@ class Scheduler:
                 self.state.parked_requests[request.actor] = request
                 return
             self.bundle_affinity.steer(request)
-        self._request_queue.add(request)
+        self.worker_requests.append(request)
+
+    def _return_to_kept(self, request: WorkerRequest) -> None:
+        """Steer a restarting actor to the resources that it had, unless it must go elsewhere."""
+        kept, where = self.kept_grants.by_name[request.actor], request.where
+        if kept.worker == request.actor and request.shared_worker is None:
+            return  # This request is for the shared worker. The one for the resources follows.
+        table = self.feasibility.table
+        node = kept.peer or table.own
+        may_return = (
+            where.node in (b"", node)
+            and node not in where.failed_nodes
+            and (node in table.candidates if kept.peer else self.state.accepts_work)
+            and (not kept.peer or where.request(request.needs).may_run_on(table, node))
+        )
+        if not may_return:
+            self.kept_grants.release(request.actor)
+            return
+        if not where.node:
+            request.where = replace(where, node=node, soft=True, strategy=DEFAULT, preferred=())
+        if kept.peer:
+            self.kept_grants.take(request.actor)
+            self.spillback.request_successor(request, node, kept.worker)
+        else:
+            self.kept_grants.attach(request)
 
     def group_pending(self, group: bytes) -> None:
         """Park the tasks and actors that name this placement group, until group_settled()."""
@@ -508,7 +559,11 @@ class Scheduler:
 
     def cancel_request(self, actor: bytes) -> bool:
         """Cancel an actor's pending worker request. Return whether there was one."""
-        return self.state.cancel_request(actor)
+        existed = self.state.cancel_request(actor)
+        self.claims.withdraw(actor)
+        if self.claims.needs_another_pass:
+            self.schedule()
+        return existed
 
     # -- dispatch --------------------------------------------------------------------------------
 
@@ -532,24 +587,29 @@ class Scheduler:
         self._is_pass_due = False
         if self.exiting_workers.held:
             self._end_lingering()
-        if self.worker_requests:
-            self._request_queue.serve()
-            if self.worker_requests and not self.feasibility.request_fits_here(
-                self.worker_requests[0]
-            ):
-                # A busy lessee would otherwise keep the resources forever.
-                self.leases.revoke_oldest()
-            self._refill_pool()
-        if self.leases.has_priority:
-            self.leases.serve()
-        while self._serve_keys() and self.queues.shortlist is not None:
-            pass  # Other keys have moved up into the shortlist.
-        self.leases.serve()
+        claims = self.claims
+        while True:
+            keys = self.queues.next_keys()
+            claims.allot(keys, has_remote_leases=bool(self.remote_grants.leases))
+            if claims.bundles:
+                claims.serve_bundles()
+            if self.worker_requests:
+                self._request_queue.serve()
+                self._refill_pool()
+            if self.leases.waiting:
+                self.leases.serve()
+            has_new_keys = self._serve_keys(keys) and self.queues.shortlist is not None
+            if not (has_new_keys or claims.needs_another_pass):
+                break
+        if (self.worker_requests or claims.bundles) and any(
+            not claim.group and (claim.is_lasting or claim.requester) for claim in claims.waiting()
+        ):
+            self._make_room(None)
 
-    def _serve_keys(self) -> bool:
+    def _serve_keys(self, keys: list[SchedulingKey]) -> bool:
         """Dispatch from each queue in turn. Return whether any was drained."""
         is_full = has_drained = False
-        for key in self.queues.next_keys():
+        for key in keys:
             if is_full and CPU in key.amounts:
                 continue
             queue = self.queues.by_key[key]
@@ -563,10 +623,12 @@ class Scheduler:
                     is_full = is_full or self.feasibility.cpus_exhausted(key)
                     break
                 self._dispatch(worker, key, queue)
-                served = self.leases.has_priority = True
+                served = True
             if served and queue:
                 self.queues.rotate(key)
-            has_drained |= served and not queue
+            elif served:
+                has_drained = True
+                self.claims.withdraw(key)
         return has_drained
 
     def _pick_worker(self, key: SchedulingKey) -> WorkerState | None:
@@ -587,12 +649,13 @@ class Scheduler:
             worker.scheduling_key = key
             worker.backlog_us = 0.0
             self.queues.start_count += 1
+            self.claims.started(key)
             self.running.setdefault(key, OrderedDict())[worker.process] = worker
             return worker
         if (self.state.checks_memory or key.throttle) and not self.feasibility.memory_allows(key):
             return None  # Pipelining to a busy worker also starts a task.
         # A local worker that is refilled before it is idle never frees resources for the others.
-        local = not self._others_wait(key)
+        local = not self.claims.others_wait(key)
         remote = bool(self.spillback.remote_workers) and not self.spillback.stays_local(
             key, self.state.now
         )
@@ -600,20 +663,14 @@ class Scheduler:
 
     def _resume_lingering(self, key: SchedulingKey) -> WorkerState | None:
         may_run = self.feasibility.may_run_here(key.where, key.amounts)
-        if may_run and self.feasibility.memory_allows(key):
+        if may_run and self.state.allowances.get(key, 1) and self.feasibility.memory_allows(key):
             return self.exiting_workers.resume(key)
         return None
 
     def _end_lingering(self, evicted: Collection[int] = ()) -> None:
-        for worker in self.exiting_workers.end_lingering(evicted):
+        bundles = [each.needs for each in self.claims.waiting() if each.parts]
+        for worker in self.exiting_workers.end_lingering(evicted, bundles):
             self._retire(worker)
-
-    def _others_wait(self, key: SchedulingKey) -> bool:
-        return (
-            self.feasibility.others_wait(key)
-            or bool(self.leases.waiting)
-            or bool(self.remote_grants.pending)
-        )
 
     def _dispatch(self, worker: WorkerState, key: SchedulingKey, queue: deque[Range]) -> None:
         if queue[0].near:
@@ -623,7 +680,7 @@ class Scheduler:
         count = 1
         if work.high - work.low > 1 and not worker.gets_one_at_a_time(work):
             slots = max(1, len(running) + self._more_slots(key))
-            others_wait = worker.grantor is None and self._others_wait(key)
+            others_wait = worker.grantor is None and self.claims.others_wait(key)
             count = self._pipelining.count(worker, work, slots=slots, others_wait=others_wait)
         if task_class.max_calls:
             count = self._within_max_calls(worker, task_class, count)
@@ -674,7 +731,7 @@ class Scheduler:
     def _more_slots(self, key: SchedulingKey) -> int:
         """Return how many more workers with this key the free resources allow, up to 8."""
         free = self.resources.offered
-        slots = 8
+        slots = min(8, self.state.allowances.get(key, 8))
         for name, units in key.amounts.items():
             slots = min(slots, free.get(name, 0) // units)
         return slots if slots and self.feasibility.may_run_here(key.where, key.amounts) else 0
@@ -688,8 +745,12 @@ class Scheduler:
             env = () if is_plain(key.env) else key.env
             self._fork(env, count - self.forking.get(env, 0))
         elif not key.where.group and self.feasibility.may_run_here(key.where, key.amounts):
-            self.leases.revoke_for_queue()
-            self.work_stealing.shorten_other_pipelines(key)
+            self._make_room(key)
+
+    def _make_room(self, key: SchedulingKey | None) -> None:
+        """Have the leases and the pipelines of other keys end, so that the rule decides again."""
+        self.leases.revoke_for_queue()
+        self.work_stealing.shorten_other_pipelines(key)
 
     # -- reports from workers --------------------------------------------------------------------
 
@@ -699,6 +760,8 @@ class Scheduler:
         worker = self.workers.get(process)
         if worker is None:
             return False
+        if now - worker.reported_at > PATIENCE_S / 2:
+            self.claims.holders.task_ended(worker)
         worker.reported_at = now
         for report in reports:
             task_class = self._record_progress(
@@ -752,11 +815,7 @@ class Scheduler:
             self._free(worker)
             return
         more = bool(self.queues.counts.get(worker.scheduling_key)) and not worker.blocked
-        if (
-            more
-            and not self.feasibility.others_wait(worker.scheduling_key)
-            and not self.remote_grants.pending
-        ):
+        if more and not self.claims.others_wait(worker.scheduling_key):
             return  # schedule() refills the worker, which keeps its resources meanwhile.
         self._free(worker)
 
@@ -776,7 +835,9 @@ class Scheduler:
             self.spillback.worker_drained(worker)
             return
         self.state.remove_running(worker)
-        worker.blocked = False
+        if worker.revoked_at < self.state.now:
+            self.claims.holders.task_ended(worker)
+        worker.blocked, worker.hosts_actors, worker.revoked_at = False, False, float("inf")
         if (grant := worker.grant) is not None:
             if grant.gpu_ids and not worker.retiring:
                 has_subprocesses = self._has_subprocesses(worker.process)

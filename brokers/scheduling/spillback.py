@@ -8,6 +8,9 @@ Unlike in Ray, a task never moves into another node's queue; it moves only when 
 it. So the loss of a node affects only the tasks that had been dispatched to its workers. Retries,
 cancellation and work stealing need no second code path either.
 
+If no node has room, a *standing request* waits for its turn at a busy node, while this node goes on
+looking for a free one. That is how a job gets its share of nodes that other jobs have filled.
+
 All knowledge of other nodes comes from the load table. See section 4.2.2 of the Ray paper (OSDI
 2018).
 """
@@ -15,7 +18,7 @@ All knowledge of other nodes comes from the load table. See section 4.2.2 of the
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import replace
 
 from msgspec import Struct
@@ -36,6 +39,7 @@ from ..resources.node_selection import (
     choose,
     spread_by_name,
 )
+from .claims import Claims
 from .feasibility import Feasibility
 from .group_states import GroupStates
 from .state import SchedulerState
@@ -51,6 +55,7 @@ from .types import (
     SchedulingKey,
     TaskClass,
     Unschedulable,
+    WithdrawRequest,
     WorkerAssigned,
     WorkerRequest,
     WorkerRequestRefused,
@@ -104,6 +109,7 @@ class _RemoteRequest(Struct):
     node: bytes
     demand: _Demand
     is_waiting: bool
+    """The node had no room, so this is a standing request."""
 
 
 class _Demand(Struct):
@@ -114,9 +120,21 @@ class _Demand(Struct):
     count: int
     may_run_here: bool
     """The work could run on this node if the node were idle."""
-    actor: bytes | None = None
+    request: WorkerRequest | None = None
+    """That of an actor."""
     must_leave: bool = False
     """Waiting for a local worker is futile, so node selection skips this node."""
+
+    @property
+    def name(self) -> SchedulingKey | bytes:
+        return self.key if self.request is None else self.request.actor
+
+    @property
+    def kind(self) -> Hashable:
+        """A grantor lets one request of each kind wait."""
+        key = self.key
+        sizes = frozenset(key.amounts.items()), frozenset(self.placement.items())
+        return job_of(key.env), key.is_recovery, self.request is None, sizes
 
 
 def _must_leave(is_recovery: bool, cpu_frees_soon: bool, waited_s: float) -> bool:
@@ -138,6 +156,7 @@ class Spillback:
         feasibility: Feasibility,
         groups: GroupStates,
         *,
+        claims: Claims,
         work_stealing: WorkStealing,
         schedule: Callable[[], None],
         is_partitioned: Callable[[bytes], bool],
@@ -149,7 +168,7 @@ class Spillback:
         self._changed_at = self._searched_at = self._ticked_at = 0.0
         self._state = state
         self._feasibility = feasibility
-        self._work_stealing = work_stealing
+        self._claims, self._work_stealing = claims, work_stealing
         self._schedule = schedule
         self.table = feasibility.table
         self.remote_workers: dict[bytes, WorkerState] = {}
@@ -180,18 +199,25 @@ class Spillback:
     def load_report(self, now: float) -> NodeLoad:
         """Return a new load report of this node, and enter it into the load table."""
         self._revision += 1
-        state = self._state
+        state, holders = self._state, self._claims.holders
+        free, reclaimable = state.resources.offered, holders.reclaimable()
+        for name, reserved in self._claims.reserved.items():
+            if units := min(reserved, free.get(name, 0)):
+                free[name] -= units
+                reclaimable[name] += units
         row = NodeLoad(
             self.table.own,
             self.incarnation,
             self._revision,
             state.resources.offered_total,
-            state.resources.offered,
+            free,
             self._feasibility.labels,
             state.queues.task_count,
             int(min(1e12, self._wait_us(now))),
             state=ALIVE if state.accepts_work else DRAINING,
             devices=state.resources.offered_devices,
+            reclaimable=dict(reclaimable),
+            jobs=tuple(sorted(set(map(job_of, {worker.env for worker in holders.tasks()})))),
         )
         self.table.update_own(row)
         return row
@@ -462,20 +488,21 @@ class Spillback:
             return
         self.load_report(now)
         self._return_unneeded(demands)
-        if len(demands) > 1:
-            self._share_between_jobs(demands, now)
-        outstanding: dict[SchedulingKey, int] = {}
-        requested_actors: set[bytes | None] = set()
-        for request in self.requests.values():
-            if request.demand.actor is None:
-                key = request.demand.key
-                outstanding[key] = outstanding.get(key, 0) + 1
-            requested_actors.add(request.demand.actor)
+        expected = Counter(
+            each.demand.name
+            for each in self.requests.values()
+            if not each.is_waiting or self._has_room(each.node, each.demand)
+        )
+        queued: set[Hashable] = set()
         for demand in demands:
-            if demand.actor is None:
-                self._send_requests(demand, demand.count - outstanding.get(demand.key, 0), now)
-            elif demand.actor not in requested_actors:
-                self._send_requests(demand, 1, now)
+            count = demand.count - expected[demand.name]
+            if count > 0 and (count := self._ask_free_nodes(demand, count, now)):
+                if (kind := (demand.kind, demand.key.where)) not in queued:
+                    self._queue_at_busy_nodes(demand, count, now)
+                queued.add(kind)
+
+    def _has_room(self, node: bytes, demand: _Demand) -> bool:
+        return node in self.table.rows and self.table.fits_now(node, demand.placement)
 
     def _demands(self, now: float) -> list[_Demand]:
         """Return the demands of the waiting tasks and actors, with those of recoveries first."""
@@ -564,7 +591,7 @@ class Spillback:
             SchedulingKey(placement, request.env, request.where)
         ):
             return None
-        return _Demand(key, placement, 1, may_run_here, request.actor)
+        return _Demand(key, placement, 1, may_run_here, request)
 
     def _is_actor_starved(self, request: WorkerRequest, waited_s: float) -> bool:
         return (
@@ -617,102 +644,94 @@ class Spillback:
             ):
                 self._return_worker(worker)
 
-    def _share_between_jobs(self, demands: list[_Demand], now: float) -> None:
-        """Move remote workers to the jobs that have fewest (max-min fairness).
+    def _refusing_nodes(self, now: float) -> set[bytes]:
+        return {node for node, until in self._feasibility.refused_until.items() if now < until}
 
-        A grantor cannot do that, because to it all jobs of this node are one requester.
-        """
-        workers = [each for each in self.remote_workers.values() if each.pooled]
-        held = Counter(job_of(each.env) for each in workers)
-        demands.sort(key=lambda each: (not each.key.is_recovery, held[job_of(each.key.env)]))
-        if any(each.is_revoked and not each.blocked for each in workers):
-            return
-        for demand in demands:
-            job = job_of(demand.key.env)
-            waited_s = now - self._waiting_since[demand.actor or demand.key]
-            if waited_s < _REFUSAL_BACKOFF_S or self.expects_workers(demand.key):
-                continue
-            # Jobs take turns on a worker that they cannot divide.
-            fair_max = held[job] + (1 if held[job] or waited_s < _STARVED_S else 0)
-            for worker in workers:
-                if held[job_of(worker.env)] > fair_max and self._would_make_room(worker, demand):
-                    self.on_revoke(worker.process)
-                    return
-
-    def _would_make_room(self, worker: WorkerState, demand: _Demand) -> bool:
-        node, key = worker.grantor or b"", worker.scheduling_key
-        if key is None or not worker.takes_tasks or node not in self.table.rows:
-            return False
-        free, where = self.table.rows[node].available, demand.key.where
-        lacking = {name for name, units in demand.placement.items() if units > free.get(name, 0)}
-        return (
-            bool(lacking)
-            and where.node in (b"", node)
-            and where.request(demand.placement).may_run_on(self.table, node)
-            and all(
-                demand.placement[name] <= free.get(name, 0) + key.amounts.get(name, 0)
-                for name in lacking
-            )
-        )
-
-    def _send_requests(self, demand: _Demand, count: int, now: float) -> None:
-        table = self.table
+    def _ask_free_nodes(self, demand: _Demand, count: int, now: float) -> int:
+        """Request workers from the nodes that have room. Return how many are still missing."""
+        table, avoid = self.table, self._refusing_nodes(now)
         request = demand.key.where.request(demand.placement)
-        avoid = {node for node, until in self._feasibility.refused_until.items() if now < until}
-        if demand.must_leave:
+        if demand.must_leave or not demand.may_run_here:
             avoid.add(table.own)
-        avoid.update(
-            each.node
-            for each in self.requests.values()
-            if each.is_waiting
-            and each.node in table.rows
-            and each.demand.key.is_recovery == demand.key.is_recovery
-            and not table.fits_now(each.node, demand.placement)
-        )
         while count > 0 and not avoid.issuperset(table.candidates):
-            node = choose(
-                request,
-                table,
-                seed=self._next_request,
-                now=now,
-                avoid=avoid,
-                free_only=demand.may_run_here,
-            )
+            seed = self._next_request
+            node = choose(request, table, seed=seed, now=now, avoid=avoid, free_only=True)
             if node is None or node == table.own or node in avoid:
-                return
-            fits = table.fits_now(node, demand.placement)
+                break
             # A grantor does not know that a task must run alone. Only this node can hold other
             # tasks back for it.
             would_share_node = (
                 demand.may_run_here and demand.key.throttle == ALONE and not table.is_idle(node)
             )
-            if would_share_node or (
-                not fits and (demand.may_run_here or self._has_waiting_request(node, demand.key))
-            ):
+            if would_share_node or not table.fits_now(node, demand.placement):
                 avoid.add(node)
                 continue
             table.record_sent(node, 0.0, now, demand.placement)
-            number, self._next_request = self._next_request, self._next_request + 1
-            self.requests[number] = _RemoteRequest(node, demand, not fits)
-            self._state.commands.append(
-                RequestRemoteWorker(
-                    node,
-                    number,
-                    dict(demand.placement),
-                    dict(demand.key.amounts),
-                    demand.key.env,
-                    demand.actor is not None,
-                    not demand.may_run_here,
-                    demand.key.is_recovery,
-                )
-            )
+            self._send(_RemoteRequest(node, demand, False))
             count -= 1
+        return count
 
-    def _has_waiting_request(self, node: bytes, key: SchedulingKey) -> bool:
-        return any(
-            each.is_waiting and each.node == node and each.demand.key.is_recovery == key.is_recovery
-            for each in self.requests.values()
+    def _queue_at_busy_nodes(self, demand: _Demand, count: int, now: float) -> None:
+        """Keep standing requests at up to `count` nodes."""
+        table, kind = self.table, demand.kind
+        if not (nodes := self._worth_waiting_for(demand, now)):
+            return
+        asked = {r.node for r in self.requests.values() if r.is_waiting and r.demand.kind == kind}
+        avoid = set(table.candidates) - nodes | asked | self._refusing_nodes(now)
+        request = demand.key.where.request(demand.placement)
+        for _ in range(min(count, len(nodes)) - len(asked & nodes)):
+            node = choose(request, table, seed=self._next_request, now=now, avoid=avoid)
+            if node is None or node in avoid:
+                return
+            self._send(_RemoteRequest(node, demand, True))
+            avoid.add(node)
+
+    def _worth_waiting_for(self, demand: _Demand, now: float) -> set[bytes]:
+        table, key = self.table, demand.key
+        nodes = [key.where.node] if key.where.node in table.candidates else table.candidates
+        if demand.may_run_here:
+            if key.throttle or now - self._waiting_since[demand.name] < _REFUSAL_BACKOFF_S:
+                return set()
+            # A job gains nothing by taking a node from itself, if it will get a turn here.
+            own = {job_of(key.env)} if table.fits_soon(table.own, demand.placement) else set()
+            nodes = [node for node in nodes if not own.issuperset(table.rows[node].jobs)]
+        request = key.where.request(demand.placement)
+        able = {node for node in nodes if node != table.own and request.may_run_on(table, node)}
+        if key.where.node and not able and not demand.may_run_here:
+            able = set(table.candidates) - {table.own}  # choose() decides if another will do.
+        if key.is_recovery:
+            return able  # It may overcommit.
+        return {node for node in able if table.fits_soon(node, demand.placement)} or able
+
+    def request_successor(self, request: WorkerRequest, node: bytes, dead_worker: bytes) -> None:
+        """Ask for the resources that another node has kept for a restarting actor."""
+        key = SchedulingKey(request.resources, request.env, request.where)
+        demand = _Demand(key, request.resources, 1, False, request)
+        self._send(_RemoteRequest(node, demand, False), dead_worker)
+
+    def _send(self, request: _RemoteRequest, replaces: bytes | None = None) -> None:
+        number, self._next_request = self._next_request, self._next_request + 1
+        self.requests[number], demand = request, request.demand
+        self._state.commands.append(
+            RequestRemoteWorker(
+                request.node,
+                number,
+                dict(demand.placement),
+                dict(demand.key.amounts),
+                demand.key.env,
+                for_actor=demand.request is not None,
+                may_wait=request.is_waiting or not demand.may_run_here,
+                is_recovery=demand.key.is_recovery,
+                is_standing=request.is_waiting,
+                replaces=replaces,
+            )
         )
+
+    def _is_wanted(self, demand: _Demand) -> bool:
+        if demand.request is None:
+            return bool(self._state.queues.counts.get(demand.key))
+        # The request of a later incarnation may have other constraints.
+        return any(each is demand.request for each in self._state.worker_requests)
 
     # -- replies ---------------------------------------------------------------------------------
 
@@ -728,7 +747,8 @@ class Spillback:
         del self.requests[number]
         demand = request.demand
         if worker is None:
-            self.table.undo_sent(node, demand.placement)
+            if not request.is_waiting:
+                self.table.undo_sent(node, demand.placement)
             self._feasibility.refused_until[node] = now + _REFUSAL_BACKOFF_S
             return
         remote_worker = WorkerState(worker, demand.key.env)
@@ -739,10 +759,13 @@ class Spillback:
         state = self._state
         state.now = now
         state.workers[worker] = self.remote_workers[worker] = remote_worker
-        if demand.actor is not None:
+        if demand.request is not None:
             remote_worker.pooled = False
-            if state.cancel_request(demand.actor):
-                state.commands.append(WorkerAssigned(demand.actor, worker, None))
+            if self._is_wanted(demand):
+                state.cancel_request(demand.request.actor)
+                state.commands.append(WorkerAssigned(demand.request.actor, worker, None))
+                if demand.request.actor in self._claims.by_name:
+                    self._schedule()
             else:
                 # The actor has found a local worker meanwhile, or has ended.
                 self._return_worker(remote_worker)
@@ -815,8 +838,12 @@ class Spillback:
                 self._return_worker(worker)
 
     def sweep(self, now: float) -> None:
-        """Update the workers' windows and the load table. Called a few times a second."""
+        """Update the windows, the load table and the standing requests, a few times a second."""
         self.table.expire_sent(now)
+        for number, request in list(self.requests.items()):
+            if request.is_waiting and not self._is_wanted(request.demand):
+                del self.requests[number]
+                self._state.commands.append(WithdrawRequest(request.node, number))
         workers = [each for each in self.remote_workers.values() if each.pooled]
         nodes = Counter(each.grantor or b"" for each in workers)
         measured = {node: self.round_trip_s(node) for node in nodes}

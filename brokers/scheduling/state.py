@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from itertools import chain
 from typing import Any
 
@@ -61,6 +61,9 @@ class SchedulerState:
         self.classes: dict[tuple[bytes, int], TaskClass] = {}
         self.queues = TaskQueues()
         self.worker_requests: deque[WorkerRequest] = deque()
+        self.lease_requests: deque[TaskClass] = deque()
+        self.allowances: dict[Hashable, int] = {}
+        """How often each claim may start now (claims.py). Work without an entry has no rival."""
         self.parked_requests: dict[bytes, WorkerRequest] = {}
         """The worker requests in pending placement groups, by actor. Scheduling passes skip them.
         """
@@ -112,6 +115,9 @@ class SchedulerState:
         worker.is_revoked = False
         worker.idle_since = self.now
         self.idle.setdefault(worker.env, []).append(worker)
+
+    def has_idle(self, env: Environment) -> bool:
+        return bool(self.idle.get(env) or (is_plain(env) and self.idle.get(())))
 
     def take_idle(self, env: Environment) -> WorkerState | None:
         """Take an idle worker with this environment, or a fresh worker that has served no job
@@ -171,16 +177,8 @@ class SchedulerState:
     def has_demand(self) -> bool:
         """Whether any waiting task or worker request could run on this node's resources."""
         infeasible = self.resources.infeasible
-        return self.has_feasible_requests or any(
+        return any(not infeasible(each.needs) for each in self.worker_requests) or any(
             not infeasible(key.amounts) for key in self.queues.next_keys()
-        )
-
-    @property
-    def has_feasible_requests(self) -> bool:
-        """Whether any waiting worker request could be met by this node's resources."""
-        infeasible = self.resources.infeasible
-        return any(
-            not infeasible({**each.placement, **each.resources}) for each in self.worker_requests
         )
 
     # -- queries ---------------------------------------------------------------------------------

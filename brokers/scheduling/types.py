@@ -403,6 +403,7 @@ class WorkerState:
         "grantor",
         "had_at_most_once_tasks",
         "has_task_log",
+        "hosts_actors",
         "idle_since",
         "is_being_stolen_from",
         "is_revoked",
@@ -415,6 +416,7 @@ class WorkerState:
         "process",
         "reported_at",
         "retiring",
+        "revoked_at",
         "round_trip_us",
         "scheduling_key",
         "state",
@@ -429,6 +431,7 @@ class WorkerState:
         self.state = STARTING
         self.pooled = True
         """False if the worker is dedicated to an actor or leased to another node."""
+        self.hosts_actors = False
         self.has_task_log = False
         """Whether the worker logs the tasks that it starts (zray/store/at_most_once.py)."""
         self.scheduling_key: SchedulingKey | None = None
@@ -463,6 +466,8 @@ class WorkerState:
         """The attempt that this worker has been told to abort."""
         self.lessee: bytes | None = None
         self.is_revoked = False
+        self.revoked_at = float("inf")
+        """The time at which this node asked a client or another node to return the worker."""
         self.gpu_ids: tuple[str, ...] = ()
         """The GPUs that the grantor has assigned to a remote worker."""
         self.grantor: bytes | None = None
@@ -486,6 +491,11 @@ class WorkerState:
             or self.is_revoked
             or self.blameless
         )
+
+    @property
+    def awaited_since(self) -> float:
+        """The start of a local worker's task. The node sees that of a lease only by revoking it."""
+        return self.reported_at if self.outstanding else self.revoked_at
 
     def overdue_s(self, now: float) -> float:
         """Return how late a busy worker's next report is. It is negative until that is due."""
@@ -541,18 +551,25 @@ class WorkerRequest(Struct):
     env: Environment
     shared_worker: bytes | None = None
     where: NodeConstraints = ANYWHERE
-    is_remote: bool = False
-    """The request comes from another node. `actor` is then only a unique name."""
+    requester: bytes = b""
+    """The other node that the request comes from, or b"". `actor` is then only a unique name."""
     is_recovery: bool = False
     """See SchedulingKey."""
     is_restart: bool = False
     """The actor is restarting, so it does not yield to queued tasks."""
-    yields_until: int = 0
-    """The request yields to queued tasks until `TaskQueues.start_count` reaches this value."""
+    requested_at: float = 0.0
     name: str = ""
     """The actor's name, from which SPREAD derives the node of a shard."""
     is_for_tasks: bool = False
     """Another node wants the worker for tasks, so one that has run others will do."""
+    is_admitted: bool = False
+    """`placement` has been free at the request's turn, so only `resources` still count."""
+    has_kept_grant: bool = False
+    """This node has kept the resources of the actor's last incarnation (kept_grants.py)."""
+
+    @property
+    def is_remote(self) -> bool:
+        return bool(self.requester)
 
     @property
     def needs(self) -> dict[str, int]:
@@ -656,9 +673,20 @@ class RequestRemoteWorker(Struct):
     env: Environment
     for_actor: bool
     may_wait: bool
-    """The work cannot run on this node, so the request may wait for its turn at the grantor."""
+    """The request may wait for its turn at the grantor."""
     is_recovery: bool = False
     """See SchedulingKey."""
+    is_standing: bool = False
+    """This node goes on looking for a free worker, so the request need not time out."""
+    replaces: bytes | None = None
+    """The dead worker of a restarting actor."""
+
+
+class WithdrawRequest(Struct):
+    """Tell a node that a standing request is no longer needed."""
+
+    node: bytes
+    request: int
 
 
 class ReturnWorker(Struct):
@@ -691,6 +719,8 @@ class GrantedWorkerDied(Struct):
     worker: bytes
     reason: str
     out_of_memory: bool = False
+    is_kept: bool = False
+    """This node keeps the resources of the worker's actor."""
 
 
 class Offer(Struct):
@@ -733,6 +763,7 @@ Command = (
     | SampleCpuTime
     | ProbeWorker
     | RequestRemoteWorker
+    | WithdrawRequest
     | ReturnWorker
     | GrantWorker
     | MoveActors

@@ -100,8 +100,8 @@ class WorkStealing:
         idle = [each for each in workers if each.idle_since <= since and _is_idle_remote(each)]
         return len(idle) + self._feasibility.fits_here(key)
 
-    def shorten_other_pipelines(self, key: SchedulingKey) -> None:
-        """Empty the wide windows of local workers, because tasks with another key wait for them."""
+    def shorten_other_pipelines(self, key: SchedulingKey | None) -> None:
+        """Empty the wide windows of the local workers with other keys, because work waits."""
         now = self._state.now
         for worker in self._state.pipelined.values():
             if (

@@ -1,8 +1,8 @@
 """The node's side of worker leases, by which a client sends tasks directly to a worker.
 
 A client that asks for a lease gets an idle worker or waits for a leased one. If no lease could end
-in its favor, it is refused, and its tasks go through the queues. The queues and the waiting clients
-take turns, so neither starves. The wait is bounded, because only queued tasks can spill to other
+in its favor, it is refused, and its tasks go through the queues. A waiting client has a claim like
+any other work (claims.py). The wait is bounded, because only queued tasks can spill to other
 nodes or count as demand for the autoscaler.
 
 The node never takes a leased worker away; it asks the lessee to return it. The lessee then keeps
@@ -15,8 +15,7 @@ node must see each of them.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from zray.protocol import messages
 from zray.protocol.limits import LEASE_TURN_S, LEASE_WAIT_S
@@ -24,6 +23,7 @@ from zray.protocol.limits import LEASE_TURN_S, LEASE_WAIT_S
 from ..processes.jobs import is_plain
 from ..resources.bundles import needs_devices
 from ..resources.node_selection import ANYWHERE
+from .claims import Claims
 from .state import SchedulerState
 from .types import LEASED, RUNNING, LeaseReply, TaskClass, WorkerState
 
@@ -31,13 +31,11 @@ from .types import LEASED, RUNNING, LeaseReply, TaskClass, WorkerState
 class WorkerLeases:
     """The leased workers of one node, and the clients that wait for a lease."""
 
-    def __init__(self, state: SchedulerState) -> None:
-        self._state = state
-        self.waiting: deque[TaskClass] = deque()
+    def __init__(self, state: SchedulerState, claims: Claims, schedule: Callable[[], None]) -> None:
+        self._state, self._claims, self._schedule = state, claims, schedule
+        self.waiting = state.lease_requests
         """The lease requests in arrival order. A request waits only while a worker will be free
         soon."""
-        self.has_priority = False
-        """The next free worker goes to a waiting client rather than to the queues."""
         self._stalled_since: float | None = None
         """The first tick since the waiting requests last made progress."""
         self._lease_count = 0
@@ -53,7 +51,6 @@ class WorkerLeases:
             task_class is None
             or task_class.max_calls
             or task_class.auto_resources
-            or state.has_feasible_requests
             or needs_devices(task_class.scheduling_key.amounts)
             or task_class.scheduling_key.where is not ANYWHERE
             or not self._fits_after_tasks(task_class.scheduling_key.amounts)
@@ -66,7 +63,7 @@ class WorkerLeases:
         if not self.waiting:
             self._stalled_since = None
         self.waiting.append(task_class)
-        self.serve()
+        self._schedule()
 
     def _fits_after_tasks(self, amounts: Mapping[str, int]) -> bool:
         """Return whether these units are free here once the tasks that are not blocked end."""
@@ -91,8 +88,9 @@ class WorkerLeases:
             self._refuse_waiting()
 
     def _grant_another(self, task_class: TaskClass) -> None:
-        """Grant an additional lease only if a worker is idle and no other client waits."""
-        worker = None if self.waiting else self._idle_for(task_class)
+        """Grant an additional lease only if a worker is idle and no other work wants it."""
+        is_spare = not self.waiting and self._claims.is_spare(task_class.scheduling_key.amounts)
+        worker = self._idle_for(task_class) if is_spare else None
         if worker is None:
             self._state.commands.append(LeaseReply(*task_class.key, None, False))
         else:
@@ -101,35 +99,25 @@ class WorkerLeases:
     def _idle_for(self, task_class: TaskClass) -> WorkerState | None:
         state, key = self._state, task_class.scheduling_key
         fits = state.resources.fits(key.amounts) and not state.memory_is_low
-        return state.take_idle(key.env) if fits else None
+        return state.take_idle(key.env) if fits and state.allowances.get(task_class, 1) else None
 
     def is_leased_to(self, client: bytes, process: bytes) -> bool:
         worker = self._state.workers.get(process)
         return worker is not None and worker.state == LEASED and worker.lessee == client
 
     def client_died(self, client: bytes) -> None:
-        self.waiting = deque(each for each in self.waiting if each.client != client)
+        for task_class in [each for each in self.waiting if each.client == client]:
+            self.waiting.remove(task_class)
 
     def serve(self) -> None:
         """Grant leases to waiting clients. Refuse them if no worker will be free soon."""
-        if not self.waiting:
-            return
-        state = self._state
-        if state.has_feasible_requests:
-            self._refuse_waiting()
-            return
-        while self.waiting:
-            task_class = self.waiting[0]
-            worker = self._idle_for(task_class)
-            if worker is None:
-                break
-            self.waiting.popleft()
-            self._stalled_since = None
-            self._grant(task_class, worker)
-            if self.has_priority:
-                # The queues go next. The waiting clients get any workers that are left.
-                self.has_priority = False
-                return
+        for task_class in list(self.waiting):
+            if (worker := self._idle_for(task_class)) is not None:
+                if task_class is self.waiting[0]:
+                    self._stalled_since = None
+                self.waiting.remove(task_class)
+                self._grant(task_class, worker)
+                self._claims.started(task_class)
         if self.waiting and not self._revoke_for_waiting() and not self._is_free_soon():
             self._refuse_waiting()
 
@@ -142,6 +130,8 @@ class WorkerLeases:
         self._lease_count += 1
         worker.lease_number = self._lease_count
         worker.is_revoked = len(self.waiting) > self._revoked_count()
+        if worker.is_revoked:
+            worker.revoked_at = state.now
         state.commands.append(LeaseReply(*task_class.key, worker.process, worker.is_revoked))
 
     def _revoked_count(self) -> int:
@@ -161,10 +151,11 @@ class WorkerLeases:
         revoked = self._revoked_count()
         while revoked < len(self.waiting) and self.revoke_oldest():
             revoked += 1
-        head = self.waiting[0].scheduling_key
-        if state.resources.fits(head.amounts):
-            # Only a process is missing, and dispatch from the queues will fork one.
-            return bool(state.forking.get(() if is_plain(head.env) else head.env))
+        for task_class in self.waiting:
+            key = task_class.scheduling_key
+            if state.allowances.get(task_class, 1) and state.resources.fits(key.amounts):
+                # Only a process is missing, and dispatch from the queues will fork one.
+                return bool(state.forking.get(() if is_plain(key.env) else key.env))
         return revoked > 0
 
     def _is_free_soon(self) -> bool:
@@ -188,7 +179,10 @@ class WorkerLeases:
     @property
     def needs_tick(self) -> bool:
         """Whether a client or the queues wait for a lease whose task may turn out to be long."""
-        return bool(self.waiting) or (self._revoked_for_queue and self._state.queues.task_count > 0)
+        return bool(self.waiting) or (
+            self._revoked_for_queue
+            and (self._state.queues.task_count > 0 or any(self._claims.waiting()))
+        )
 
     def revoke_for_queue(self) -> None:
         """Revoke one lease for the queues. If that does not help, the next call revokes another."""
@@ -209,7 +203,7 @@ class WorkerLeases:
                 oldest = worker
         if oldest is None:
             return False
-        oldest.is_revoked = True
+        oldest.is_revoked, oldest.revoked_at = True, self._state.now
         assert oldest.lessee is not None
         self._state.commands.notify(oldest.lessee, messages.RevokeLease(oldest.process))
         return True
@@ -218,9 +212,5 @@ class WorkerLeases:
         """Refuse all waiting clients. Their tasks then go through the queues."""
         for task_class in self.waiting:
             self._state.commands.append(LeaseReply(*task_class.key, None, False))
+            self._claims.withdraw(task_class)
         self.waiting.clear()
-
-    def check(self) -> None:
-        assert not (self.waiting and self._state.has_feasible_requests), (
-            "a client waits for a lease while actors wait"
-        )

@@ -1,15 +1,18 @@
 """Assigns whole workers to actors and to other nodes.
 
-A request waits until a worker and its resources are free on this node. If no worker is idle, one is
-forked for each request that could otherwise be served.
+A request waits for its turn (claims.py) and for a worker. If no worker is idle, one is forked for
+each request that could otherwise be served.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..processes.jobs import Environment, is_plain
+from ..processes.jobs import Environment, is_plain, job_of
+from ..resources.node_resources import Grant
+from .claims import Claims
 from .feasibility import Feasibility
+from .kept_grants import KeptGrants
 from .remote_grants import RemoteGrants
 from .state import SchedulerState
 from .types import RUNNING, WorkerAssigned, WorkerRequest, WorkerState
@@ -29,62 +32,70 @@ class WorkerRequestQueue:
         state: SchedulerState,
         feasibility: Feasibility,
         *,
+        claims: Claims,
+        kept_grants: KeptGrants,
         remote_grants: RemoteGrants,
         fork: Callable[[Environment, int], None],
         resume_lingering: Callable[[WorkerRequest], WorkerState | None],
     ) -> None:
         self._resume_lingering = resume_lingering
-        self._state = state
+        self._state, self._claims, self._kept_grants = state, claims, kept_grants
         self._feasibility = feasibility
         self._remote_grants = remote_grants
         self._fork = fork
 
-    def add(self, request: WorkerRequest) -> None:
-        """Queue an actor's request behind the queued tasks that could start now.
-
-        An actor keeps its resources, so those tasks might otherwise wait forever. A restarting
-        actor does not yield to them, because its callers are waiting.
-        """
-        if not request.is_restart:
-            request.yields_until = self._state.queues.start_count + self._count_displaced_tasks(
-                request
-            )
-        self._state.worker_requests.append(request)
-
     def serve(self) -> None:
         """Make one pass over the requests, and serve those that fit."""
-        state, waiting, admission = (
-            self._state,
-            self._state.worker_requests,
-            self._feasibility.admission,
-        )
+        waiting = self._state.worker_requests
+        missing: dict[Environment, int] = {}
         for _ in range(len(waiting)):
             request = waiting.popleft()
-            if request.is_for_tasks and (worker := self._resume_lingering(request)) is not None:
-                self._assign(request, worker)
-                continue
-            if not self._feasibility.request_fits_here(request) or self._yields_to_tasks(request):
+            if self._serve(request, missing):
+                self._claims.started(request.actor)
+            else:
                 waiting.append(request)
-                continue
-            if request.shared_worker is not None:
-                grant = admission.acquire(request.resources, is_recovery=False)
-                assert grant is not None
-                state.commands.append(
-                    WorkerAssigned(
-                        request.actor, request.shared_worker, grant, in_shared_worker=True
-                    )
-                )
-                continue
-            worker = state.take_idle(request.env)
-            if worker is None:
-                waiting.append(request)
-                continue
-            worker.grant = admission.acquire(request.resources, is_recovery=request.is_recovery)
+        for env, count in missing.items():
+            self._fork(env, count - self._state.forking.get(env, 0))
+
+    def _serve(self, request: WorkerRequest, missing: dict[Environment, int]) -> bool:
+        """Return whether a request was served. Count it in `missing` if it lacks only a worker."""
+        state = self._state
+        may_resume = request.is_for_tasks and state.allowances.get(request.actor, 1)
+        if may_resume and (worker := self._resume_lingering(request)) is not None:
             self._assign(request, worker)
-        self._fork_for_remaining()
+            return True
+        if not self._feasibility.request_fits_here(request):
+            return False
+        if request.has_kept_grant and not self._kept_grants.is_ready(request.actor):
+            return False
+        request.is_admitted = True
+        if request.shared_worker is not None:
+            grant = self._acquire(request)
+            state.commands.append(
+                WorkerAssigned(request.actor, request.shared_worker, grant, in_shared_worker=True)
+            )
+            return True
+        if (worker := state.take_idle(request.env)) is None:
+            env = () if is_plain(request.env) else request.env
+            missing[env] = missing.get(env, 0) + 1
+            return False
+        worker.grant = self._acquire(request)
+        self._assign(request, worker)
+        return True
+
+    def _acquire(self, request: WorkerRequest) -> Grant:
+        if request.has_kept_grant:
+            grant = self._kept_grants.take(request.actor)
+        else:
+            admission = self._feasibility.admission
+            grant = admission.acquire(request.resources, is_recovery=request.is_recovery)
+        assert grant is not None
+        if not request.is_for_tasks:
+            self._state.resources.charge(grant, job_of(request.env))
+        return grant
 
     def _assign(self, request: WorkerRequest, worker: WorkerState) -> None:
-        worker.state = RUNNING
+        worker.state, worker.hosts_actors = RUNNING, not request.is_for_tasks
         worker.known_classes.clear()
         worker.pooled = False
         worker.reported_at = self._state.now
@@ -93,40 +104,3 @@ class WorkerRequestQueue:
             self._remote_grants.grant(request, worker.process, worker.grant)
         else:
             self._state.commands.append(WorkerAssigned(request.actor, worker.process, worker.grant))
-
-    def _yields_to_tasks(self, request: WorkerRequest) -> bool:
-        """Return whether a task that was queued before the request still goes first."""
-        return (
-            self._state.queues.start_count < request.yields_until
-            and self._count_displaced_tasks(request) > 0
-        )
-
-    def _count_displaced_tasks(self, request: WorkerRequest) -> int:
-        """Return the number of queued tasks that could start now but would not fit next to this
-        actor.
-        """
-        queues = self._state.queues
-        waiting = queues.next_keys() if request.resources else ()
-        if not waiting:
-            return 0
-        free, before = self._state.resources.offered, 0
-        for key in waiting:
-            contended = [name for name in request.resources if key.amounts.get(name)]
-            if not contended or not self._feasibility.fits_here(key):
-                continue
-            capacity = min(free.get(name, 0) // key.amounts[name] for name in contended)
-            count = min(queues.counts[key], capacity)
-            left = {name: free.get(name, 0) - count * key.amounts[name] for name in contended}
-            if any(left[name] < request.resources[name] for name in contended):
-                before += count
-        return before
-
-    def _fork_for_remaining(self) -> None:
-        state = self._state
-        counts: dict[Environment, int] = {}
-        for request in state.worker_requests:
-            if request.shared_worker is None and self._feasibility.request_fits_here(request):
-                env = () if is_plain(request.env) else request.env
-                counts[env] = counts.get(env, 0) + 1
-        for env, count in counts.items():
-            self._fork(env, count - state.forking.get(env, 0))

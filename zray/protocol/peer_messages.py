@@ -122,6 +122,8 @@ class LoadReport(Row):
     state: NodeState
     python: Annotated[str, Meta(max_length=16)]
     devices: dict[str, tuple[Count, ...]] = field(default_factory=dict)
+    reclaimable: Amounts = field(default_factory=dict)
+    jobs: tuple[str, ...] = ()
 
 
 class Location(Row):
@@ -282,9 +284,10 @@ class OwnedJob(PeerMessage, tag=147):
 class RequestWorker(PeerMessage, tag=115):
     """Spillback: requests a remote lease on a worker with these resources, for a job of the sender.
 
-    placement is the resources that must be free. If may_queue is true, no other node can satisfy
-    the request, so it may wait. If was_lost is true, the task has run before and may use the
-    resources of blocked tasks.
+    placement is the resources that must be free. If may_queue is true, the request may wait for a
+    second, or with is_standing for as long as tasks hold what it needs. If was_lost is true, the
+    task has run before and may use the resources of blocked tasks. replaces is the dead worker
+    whose resources the receiver has kept for a restarting actor.
     """
 
     senders = _NODES_AND_CLIENTS
@@ -295,6 +298,8 @@ class RequestWorker(PeerMessage, tag=115):
     for_actor: bool
     may_queue: bool
     was_lost: bool
+    is_standing: bool = False
+    replaces: ProcessId | None = None
 
     def is_allowed_from(self, client: NodeId) -> bool:
         # A worker of another job has that job's modules and memory.
@@ -319,6 +324,14 @@ class WorkerGranted(PeerMessage, tag=116):
         return (self.worker is None or node_of(self.worker) in sender) and (
             self.load is None or self.load.node in sender
         )
+
+
+class WithdrawRequest(PeerMessage, tag=218):
+    """The sender no longer needs a standing REQUEST_WORKER. There is no reply."""
+
+    since = 6
+    senders = _NODES_AND_CLIENTS
+    request: Count
 
 
 class ReturnWorker(PeerMessage, tag=117):
@@ -411,13 +424,15 @@ class WorkerDied(PeerMessage, tag=123):
 
     started has the last call that had started, by actor and caller, or is null if that is unknown.
     If lacks_memory is true, the node killed the worker under memory pressure, and its task does not
-    lose a retry.
+    lose a retry. If is_kept is true, the sender keeps the resources of the worker's actor until the
+    receiver replaces or returns the worker.
     """
 
     worker: ProcessId
     reason: str
     started: dict[ActorId, dict[ProcessId, Count]] | None
     lacks_memory: bool
+    is_kept: bool = False
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
         return node_of(self.worker) in sender
@@ -1206,7 +1221,8 @@ class GroupRequest(PeerMessage, tag=163):
     """Two-phase commit for placement groups: the coordinator sends PREPARE, COMMIT, CANCEL, UNDO or
     REMOVE.
 
-    For PREPARE, bundles lists [bundle, units by resource] pairs.
+    For PREPARE, bundles lists [bundle, units by resource] pairs, which count towards the share of
+    job. If may_wait is true, they wait for their turn instead of being refused.
     """
 
     senders = _NODES_AND_CLIENTS  # The node that owns the group sends this.
@@ -1215,6 +1231,8 @@ class GroupRequest(PeerMessage, tag=163):
     group: GroupId
     attempt: Count
     bundles: list[tuple[Count, Amounts]]
+    job: str = ""
+    may_wait: bool = False
 
 
 class GroupReply(PeerMessage, tag=164):

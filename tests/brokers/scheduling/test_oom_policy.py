@@ -220,6 +220,7 @@ def test_the_node_does_not_hold_back_tasks_for_a_task_that_cannot_start_here(
 ) -> None:
     node = Node()
     node.scheduler.request_worker(WorkerRequest(b"actor", {}, {CPU: ONE}, ()))
+    node.scheduler.schedule()
     node.scheduler.declare(CLIENT, 2, [b"h", "far", amounts, 1, 3, None, 0, {}, 0])
     work = Range(node.scheduler.classes[CLIENT, 2], 50, 1, 0, 1, 0, b"", 3)
     work.scheduling_key = work.scheduling_key.isolated()

@@ -162,12 +162,12 @@ def test_no_task_waits_behind_a_straggler_until_the_queue_is_empty(place):
     assert world.wait(tasks[1:20]) < 0.6
 
 
-@pytest.mark.parametrize("place", PLACES)
-def test_a_second_job_starts_soon_and_gets_its_share(place):
-    world = warm(**place)
+def test_a_second_job_starts_soon_and_gets_its_share():
+    """Remote workers are shared by their own nodes, so tests/sim/test_sharing.py covers them."""
+    world = warm(local=4, remote=0)
     world.wait(world.submit([0.02] * 4000)[:29])
     tasks = world.submit([0.02] * 200, job=1)
-    assert world.wait(tasks[:1]) < (0.07 if place["local"] else 0.15)
+    assert world.wait(tasks[:1]) < 0.07
     assert world.wait(tasks) < 1.3 * 200 * 0.02 / 2
 
 

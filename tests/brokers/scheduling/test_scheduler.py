@@ -533,9 +533,9 @@ def test_many_distinct_scheduling_keys_cost_linear_time_and_are_cleaned_up(
     """Regression: each iteration compared all pairs of keys, even after their tasks had run."""
     count, scheduler = 200, node.scheduler
     node.start(W1, W2)
-    looks, others_wait = [], scheduler.feasibility.others_wait
+    looks, others_wait = [], scheduler.claims.others_wait
     monkeypatch.setattr(
-        scheduler.feasibility, "others_wait", lambda shape: looks.append(1) or others_wait(shape)
+        scheduler.claims, "others_wait", lambda shape: looks.append(1) or others_wait(shape)
     )
     for number in range(1, count + 1):
         node.declare(CLIENT, number, {"CPU": ONE, "disk": number})
@@ -603,7 +603,7 @@ def test_no_task_that_fits_stays_queued_behind_many_that_do_not(seed) -> None:
         for _ in range(8 * has_two_amounts):  # Each sweep starts a task if any fits.
             scheduler.sweep(0.0, 1000.0)
         scheduler.check()
-        assert not any(node.resources.fits(key.amounts) for key in queues.waiting_keys())
+        assert not any(scheduler.claims.is_spare(key.amounts) for key in queues.waiting_keys())
         running += node.runs()
         if not running:
             break

@@ -43,6 +43,7 @@ def submit(home: Home, locality: Locality | None = None, where: object = None) -
 def test_work_spills_if_an_actor_holds_the_only_local_cpu() -> None:
     home = Home()
     home.scheduler.request_worker(WorkerRequest(b"keeps", {"CPU": ONE}, {"CPU": ONE}, ()))
+    home.scheduler.schedule()
     home.submit(1)
     home.scheduler.request_worker(WorkerRequest(b"waits", {"CPU": ONE}, {"CPU": ONE}, ()))
     home.take()

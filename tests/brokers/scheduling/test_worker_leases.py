@@ -27,7 +27,6 @@ def node() -> Iterator[Node]:
     made.start(W1, W2)
     yield made
     made.scheduler.check()
-    made.scheduler.leases.check()
 
 
 def lend_both(node: Node) -> None:
@@ -191,13 +190,15 @@ def test_queue_and_waiting_clients_take_turns(node: Node) -> None:
     assert node.runs() == [(worker, 2, 0, 1)], "the queued task precedes the next lease request"
 
 
-def test_a_pending_actor_causes_waiting_lease_requests_to_be_rejected(node: Node) -> None:
+def test_a_pending_actor_gets_a_worker_although_clients_wait_for_leases(node: Node) -> None:
     lend_both(node)
     node.scheduler.lease(THIRD, 0)
-    node.commands()
     node.scheduler.request_worker(WorkerRequest(b"a" * 16, {"CPU": ONE}, {"CPU": ONE}, ()))
     node.scheduler.schedule()
-    assert LeaseReply(THIRD, 0, None, False) in node.commands()
+    for revoked in [each for each in node.commands() if isinstance(each, Notify)]:
+        node.scheduler.unlease(revoked.peer, revoked.message.worker)
+        node.scheduler.lease(revoked.peer, 0)
+    assert not node.scheduler.worker_requests
 
 
 def test_the_lease_request_of_a_dead_client_is_dropped(node: Node) -> None:

@@ -1,0 +1,272 @@
+"""Presents the waiting work of a node as claims, and records which of them may start.
+
+Before each scheduling pass, allot() applies the rule of fair_share.py and writes the result to
+`SchedulerState.allowances`. The queues, the leases and the worker requests then start only what it
+allows, and report each start. A claim that lacks only a worker keeps its allowance meanwhile.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from math import inf
+
+from msgspec import Struct
+
+from zray.protocol.units import CPU, RESOURCE_UNITS
+
+from ..processes.jobs import Environment, job_of
+from .exiting_workers import ExitingWorkers
+from .fair_share import Allotment, Claim
+from .feasibility import Feasibility
+from .holders import Holders
+from .state import SchedulerState
+from .types import SchedulingKey, WorkerRequest
+
+OVERDUE_ROUNDS = 16
+"""A claim is overdue after its own job has passed it this often for each CPU. A reservation wastes
+about half a round, so a job that is alone loses about 3 % to its larger tasks."""
+_OTHER_JOB_WEIGHT = 4
+"""A start of another job counts this many times."""
+_WORKER_START_S = 1.0
+"""Resources stay idle this long for a worker that starts. Packages may take minutes to install."""
+
+
+class BundleRequest(Struct, eq=False):
+    """The bundles of a placement group that wait for their turn."""
+
+    job: str
+    parts: Sequence[Mapping[str, int]]
+    settle: Callable[[bool], None]
+    """Called once: with True at the request's turn, or with False if it cannot expect one."""
+
+
+class Claims:
+    """The claims on one node's resources."""
+
+    def __init__(
+        self, state: SchedulerState, feasibility: Feasibility, exiting_workers: ExitingWorkers
+    ) -> None:
+        self._state, self._feasibility, self._exiting_workers = state, feasibility, exiting_workers
+        self.holders = Holders(state, exiting_workers.held)
+        self.by_name: dict[Hashable, Claim] = {}
+        self.bundles: dict[bytes, BundleRequest] = {}
+        """By placement group."""
+        self.reserved: dict[str, int] = {}
+        """The free units that stay idle for larger claims."""
+        self._has_started = self._is_outdated = False
+        self._turns = itertools.count()
+        cpus = max(1, state.resources.total.get(CPU, 0) // RESOURCE_UNITS)
+        self._overdue_after = OVERDUE_ROUNDS * cpus
+
+    # -- a scheduling pass -----------------------------------------------------------------------
+
+    def allot(self, keys: list[SchedulingKey], *, has_remote_leases: bool) -> None:
+        """Decide what may start in this pass, given the keys that have queued tasks."""
+        state = self._state
+        self._has_started = self._is_outdated = False
+        if len(keys) > 1:
+            keys = [key for key in keys if self._feasibility.may_run_here(key.where, key.amounts)]
+        is_alone = len(keys) + len(state.lease_requests) + has_remote_leases <= 1
+        if not state.runs_work or (is_alone and not (state.worker_requests or self.bundles)):
+            if self.by_name or self.reserved:
+                self.by_name, state.allowances, self.reserved = {}, {}, {}
+            return
+        self.by_name = {claim.name: claim for claim in self._collect(keys) if claim.needs}
+        allotment = Allotment(self.by_name.values(), state.resources, self.holders)
+        state.allowances, self.reserved = allotment.starts, allotment.reserved()
+        for name, claim in self.by_name.items():
+            claim.allotted_at = min(claim.allotted_at, state.now) if allotment.starts[name] else inf
+
+    def _collect(self, keys: list[SchedulingKey]) -> Iterator[Claim]:
+        state, feasibility = self._state, self._feasibility
+        for key in keys:
+            has_memory = not (state.checks_memory or key.throttle) or feasibility.memory_allows(key)
+            if feasibility.may_run_here(key.where, key.amounts):
+                needs = self._still_needed(key, key.amounts)
+                claim = self._claim(key, key.env, needs, needs)
+                claim.count = state.queues.counts[key] if has_memory else 0
+                claim.is_recovery = key.is_recovery
+                claim.is_nested = state.queues.by_key[key][0].task_class.client in state.workers
+                yield claim
+        for task_class in () if state.memory_is_low else state.lease_requests:
+            key = task_class.scheduling_key
+            claim = self._claim(task_class, key.env, key.amounts, key.amounts)
+            claim.is_nested = task_class.client in state.workers
+            yield claim
+        has_memory = not (state.memory_is_low and feasibility.memory_blocks_requests())
+        for claim in self._collect_requests(keys):
+            claim.count = int(has_memory)
+            yield claim
+        for request in self.bundles.values():
+            if (claim := self.by_name.get(request)) is None:
+                needs = sum(map(Counter, request.parts), Counter[str]())
+                claim = Claim(request, request.job, needs, needs, next(self._turns), state.now)
+                claim.parts, claim.is_lasting = request.parts, True
+            claim.is_yielding = self._shuts_out(claim, keys, inf)
+            yield claim
+
+    def _collect_requests(self, keys: list[SchedulingKey]) -> Iterator[Claim]:
+        state = self._state
+        full: set[Hashable] = set()
+        for request in state.worker_requests:
+            needs = request.resources if request.is_admitted else request.needs
+            if not needs or request.has_kept_grant:
+                continue
+            # Of a thousand equal actors that do not fit, only the first matters.
+            kind = (request.env, request.is_restart, *needs.items(), *request.resources.items())
+            if kind in full and not request.is_remote:
+                continue
+            if not self._feasibility.may_run_here(request.where, needs):
+                continue
+            if not state.resources.fits(needs):
+                full.add(kind)
+            holds = self._still_needed(request, request.resources)
+            claim = self._claim(
+                request.actor, request.env, self._still_needed(request, needs), holds
+            )
+            claim.requester, claim.is_lasting = request.requester, not request.is_for_tasks
+            claim.is_restart, claim.is_recovery = request.is_restart, request.is_recovery
+            may_yield = claim.is_lasting and not (request.is_restart or request.is_admitted)
+            since = inf if request.is_remote else request.requested_at
+            claim.is_yielding = may_yield and self._shuts_out(claim, keys, since)
+            yield claim
+
+    def _claim(
+        self, name: Hashable, env: Environment, needs: Mapping[str, int], holds: Mapping[str, int]
+    ) -> Claim:
+        state = self._state
+        claim = self.by_name.get(name)
+        if claim is None:
+            return Claim(name, job_of(env), needs, holds, next(self._turns), state.now, env)
+        claim.needs, claim.holds = needs, holds
+        is_late = claim.is_stalled or state.now - claim.allotted_at > _WORKER_START_S
+        claim.is_stalled = is_late and not state.has_idle(env)
+        return claim
+
+    def _still_needed(
+        self, work: SchedulingKey | WorkerRequest, amounts: Mapping[str, int]
+    ) -> Mapping[str, int]:
+        """Return the amounts without those that a lingering worker has kept for this work."""
+        held = self._exiting_workers.held
+        if held and any(each.suits(work) for each in held.values()):
+            return {CPU: amounts[CPU]} if CPU in amounts else {}
+        return amounts
+
+    def _shuts_out(self, claim: Claim, keys: list[SchedulingKey], since: float) -> bool:
+        """Return whether earlier tasks of a lasting claim's job fit this node only without it.
+
+        They might then wait for ever. `since` is infinite if only another node knows the order.
+        """
+        state, job = self._state, claim.job
+        sizes: list[Mapping[str, int]] = [
+            key.amounts
+            for key in keys
+            if job_of(key.env) == job and state.queues.by_key[key][0].submitted_at <= since
+        ]
+        if not claim.holds or not (sizes or since == inf):
+            return False
+        running = {w: grant for w, grant in self.holders.tasks().items() if job_of(w.env) == job}
+        if any(worker.blocked for worker in running):
+            return False  # The tasks may be waiting for this very claim.
+        if since == inf:
+            remote = (each for each in state.worker_requests if each.is_for_tasks)
+            sizes += [each.resources for each in remote if job_of(each.env) == job]
+            sizes += [grant.amounts for grant in running.values()]
+        for amounts in {tuple(each.items()): each for each in sizes}.values():
+            if not claim.holds.keys().isdisjoint(amounts) and self.holders.can_fit(amounts):
+                parts = [*(claim.parts or (claim.holds,)), amounts]
+                if not self.holders.can_fit(Counter(claim.holds) + Counter(amounts), parts):
+                    return True
+        return False
+
+    def serve_bundles(self) -> None:
+        """Settle the bundle requests that have their turn, or that cannot fit any more."""
+        for group, request in list(self.bundles.items()):
+            claim = self.by_name[request]
+            if self._state.allowances[request]:
+                self.started(request)
+                request.settle(True)
+            elif not self.holders.fits_soon(claim.needs, claim.parts):
+                self.withdraw(request)
+                request.settle(False)
+            else:
+                continue
+            self.bundles.pop(group, None)
+
+    def started(self, name: Hashable) -> None:
+        """Record that a claim has taken its resources once."""
+        if (claim := self.by_name.get(name)) is None:
+            return
+        allowances, self._has_started = self._state.allowances, True
+        self._age_others(claim)
+        claim.count -= 1
+        allowances[name] = max(0, allowances[name] - 1)
+        claim.since, claim.allotted_at, claim.passed = self._state.now, inf, 0
+        claim.is_reserving = claim.is_overdue = False
+        if not claim.count:
+            self.withdraw(name)
+        elif not allowances[name]:
+            claim.turn = next(self._turns)
+
+    def withdraw(self, name: Hashable) -> None:
+        """Remove a claim. The next pass hands on what was allotted to it."""
+        if (claim := self.by_name.pop(name, None)) is not None:
+            self._is_outdated |= bool(self._state.allowances.pop(name)) or claim.is_reserving
+
+    def _age_others(self, winner: Claim) -> None:
+        for claim in self.by_name.values() if winner.holds else ():
+            if claim is winner or not claim.competes_with(winner.holds):
+                continue
+            claim.can_fit = None if winner.is_lasting else claim.can_fit
+            if winner.is_overdue and claim.job == winner.job and claim.turn > winner.turn:
+                claim.passed, claim.is_overdue = 0, False  # Many claims must not defeat DRF.
+            claim.passed += 1 if claim.job == winner.job else _OTHER_JOB_WEIGHT
+            if claim.passed >= self._overdue_after and not claim.is_overdue:
+                claim.passed, claim.is_overdue = 0, not self.is_served(claim)
+
+    @property
+    def needs_another_pass(self) -> bool:
+        """Whether this pass may have allotted resources to work that no longer wants them."""
+        return self._is_outdated or (self._has_started and any(self._state.allowances.values()))
+
+    def sweep(self) -> None:
+        self.holders.forget_jobs()
+        for claim in self.by_name.values():
+            claim.can_fit = None
+
+    # -- queries ---------------------------------------------------------------------------------
+
+    def waiting(self) -> Iterator[Claim]:
+        """Yield the claims that wait for resources which tasks hold."""
+        return filter(self.awaits_tasks, self.by_name.values())
+
+    def awaits_tasks(self, claim: Claim) -> bool:
+        is_allotted = self._state.allowances[claim.name] and (
+            not claim.is_recovery or self._state.resources.fits(claim.needs)
+        )
+        if is_allotted or claim.is_yielding:
+            return False
+        if claim.can_fit is None:
+            claim.can_fit = self.holders.can_fit(claim.needs, claim.parts)
+        return claim.can_fit
+
+    def others_wait(self, key: SchedulingKey) -> bool:
+        """Return whether the workers with this key must free their resources after each range."""
+        return bool(self.by_name) and any(
+            claim.name != key and claim.competes_with(key.amounts) and self.awaits_tasks(claim)
+            for claim in self.by_name.values()
+        )
+
+    def is_served(self, claim: Claim) -> bool:
+        """Return whether tasks like those of the claim are running, so that it does not starve."""
+        return not claim.is_lasting and self.holders.runs(claim.job, claim.holds)
+
+    def is_spare(self, amounts: Mapping[str, int]) -> bool:
+        """Return whether these units are free, and neither reserved nor allotted."""
+        left = Counter(self._state.resources.offered) - Counter(self.reserved)
+        for claim in self.by_name.values():
+            for name, units in () if claim.is_stalled else claim.holds.items():
+                left[name] -= units * self._state.allowances[claim.name]
+        return all(units <= left[name] for name, units in amounts.items())

@@ -1,0 +1,271 @@
+"""Jobs share a cluster by dominant resource fairness, wherever their drivers run."""
+
+import itertools
+import random
+
+import pytest
+
+import zray
+from tests.sim import programs
+from tests.sim.scenario import scenario
+from zray.util import placement_group, remove_placement_group
+from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+pytestmark = pytest.mark.sim
+
+PLACES = ["head", "other", "laptop"]
+
+
+@zray.remote
+def trial(name, seconds):
+    programs.sleep(seconds)
+    programs.note(name)
+
+
+def submit(name, seconds=0.2, count=1000, **options):
+    task = trial.options(**options)
+    return [task.remote(name, seconds * (0.6 + each * 0.618 % 0.8)) for each in range(count)]
+
+
+def start_sweep(cluster, node, name="sweep", seconds=0.2, **options):
+    cluster.run(node, lambda: zray.get(submit(name, seconds, **options)))
+    advance(cluster, name, 8)
+
+
+def advance(cluster, name, count):
+    goal = cluster.notes.count(name) + count
+    cluster.run_until(lambda: cluster.notes.count(name) >= goal, what=f"{name} does not advance")
+
+
+def two_nodes(cluster, *places, cpus=4):
+    nodes = {"head": cluster.start(cpus), "other": cluster.start(cpus)}
+    return [nodes.get(each) or cluster.remote(*nodes.values()) for each in places]
+
+
+def completions_until(cluster, request):
+    before = len(cluster.notes)
+    kept = request()
+    return len(cluster.notes) - before, kept
+
+
+def task(cpus):
+    zray.get(programs.call.options(num_cpus=cpus).remote(int), timeout=40)
+
+
+@zray.remote
+class Service:
+    def pid(self):
+        return programs.getpid()
+
+
+def actor(cpus=None, **options):
+    handle = Service.options(num_cpus=cpus, **options).remote()
+    zray.get(handle.pid.remote(), timeout=40)
+    return handle
+
+
+def group(*cpus, strategy="PACK"):
+    made = placement_group([{"CPU": each} for each in cpus], strategy)
+    assert made.wait(40)
+    return made
+
+
+REQUESTS = {
+    "task": lambda: task(1),
+    "large task": lambda: task(4),
+    "default actor": actor,
+    "large actor": lambda: actor(3),
+    "group": lambda: group(1),
+    "wide group": lambda: group(2, 1, 3),
+}
+
+
+@pytest.mark.parametrize(
+    ("kind", "sweeper", "asker"), [*itertools.product(REQUESTS, PLACES, PLACES)]
+)
+@scenario
+def test_a_request_passes_the_backlog_of_another_job(cluster, kind, sweeper, asker):
+    first, second = two_nodes(cluster, sweeper, asker)
+    start_sweep(cluster, first, seconds=0.5)
+    with cluster.driver(second):
+        count, _kept = completions_until(cluster, REQUESTS[kind])
+        assert count <= 24
+        advance(cluster, "sweep", 4)
+
+
+@pytest.mark.parametrize(("kind", "place"), [*itertools.product(REQUESTS, ["head", "laptop"])])
+@scenario
+def test_a_request_passes_the_backlog_of_its_own_job(cluster, kind, place):
+    with cluster.driver(*two_nodes(cluster, place)):
+        _refs = submit("sweep", 1.0)
+        advance(cluster, "sweep", 8)
+        assert completions_until(cluster, REQUESTS[kind])[0] <= 280
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "seconds"), [*itertools.product(PLACES, PLACES, [0.05, 0.6])]
+)
+@scenario
+def test_two_jobs_get_equal_time_whatever_their_tasks_take(cluster, first, second, seconds):
+    nodes = two_nodes(cluster, first, second)
+    start_sweep(cluster, nodes[0], "first")
+    start_sweep(cluster, nodes[1], "second", seconds)
+    cluster.sleep(1)
+    cluster.notes.clear()
+    cluster.sleep(4)
+    cpus = cluster.notes.count("first") * 0.2 / 4, cluster.notes.count("second") * seconds / 4
+    assert min(cpus) > 3.3
+
+
+@pytest.mark.parametrize("seed", range(20))
+@scenario
+def test_every_feasible_request_starts_within_a_bounded_number_of_completions(cluster, seed):
+    draw = random.Random(seed)
+    *sweepers, asker = two_nodes(cluster, *draw.choices(PLACES, k=3))
+    for name, node in enumerate(sweepers):
+        start_sweep(cluster, node, name, draw.uniform(0.5, 1), num_cpus=draw.choice([0.5, 1, 2]))
+    with cluster.driver(asker):
+        nodes = cluster.nodes[:2]
+        held = draw.randrange(3)  # The job's share may be the largest.
+        _actors = [actor(held, **programs.near(node, soft=False)) for node in nodes]
+        for _ in range(4):
+            request, cpus = draw.choice([task, actor, group]), draw.randint(1, 4 - held)
+            count, kept = completions_until(cluster, lambda: request(cpus))  # noqa: B023
+            assert count <= 120, (request, cpus)
+            if kept is not None:
+                (zray.kill if request is actor else remove_placement_group)(kept)
+        for name in range(2):
+            advance(cluster, name, 2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "place"), [*itertools.product(["actors", "group"], ["head", "laptop"])]
+)
+@scenario
+def test_a_job_does_not_shut_out_its_own_earlier_tasks(cluster, kind, place):
+    head = cluster.start(2)
+    with cluster.driver(head if place == "head" else cluster.remote(head)):
+        refs = submit("sweep", 0.5, count=80)
+        advance(cluster, "sweep", 1)
+        if kind == "group":
+            ready = [placement_group([{"CPU": 2}]).ready()]
+        else:
+            actors = [Service.options(num_cpus=1).remote() for _ in range(2)]
+            ready = [each.pid.remote() for each in actors]
+        zray.get(refs + ready, timeout=60)
+
+
+@pytest.mark.parametrize("kind", ["task", "actor", "group"])
+@scenario
+def test_nothing_is_reserved_for_what_cannot_fit_beside_the_actors(cluster, kind):
+    head = cluster.start(4)
+    with cluster.driver(head):
+        _kept = actor(1)
+        start_sweep(cluster, head)
+        cluster.run(head, {"task": task, "actor": actor, "group": group}[kind], 4)
+        cluster.notes.clear()
+        cluster.sleep(4)
+        assert len(cluster.notes) > 0.9 * 3 * 4 / 0.2
+
+
+def parent(how):
+    programs.sleep(1)
+    child = trial.remote("child", 0.1)
+    zray.get(child) if how == "blocks" else programs.await_note("child")
+
+
+@pytest.mark.parametrize("how", ["blocks", "polls"])
+@scenario
+def test_a_reservation_lets_the_children_of_a_task_in_its_way_run(cluster, how):
+    head = cluster.start(2, programs.SLOT)
+    large = programs.call.options(num_cpus=2, resources=programs.SLOT)
+    with cluster.driver(head):
+        slot = programs.SLOT if how == "blocks" else {}
+        ref = programs.call.options(num_cpus=1, resources=slot).remote(parent, how)
+        cluster.sleep(0.2)
+        other = cluster.run(head, lambda: zray.get(large.remote(int)))
+        zray.get(ref, timeout=2)
+        assert cluster.result(other) == 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "place"), [*itertools.product(["task", "group"], ["head", "laptop"])]
+)
+@scenario
+def test_a_reservation_gives_up_on_a_task_that_awaits_the_work_held_back(cluster, kind, place):
+    head = cluster.start(2)
+    with cluster.driver(head if place == "head" else cluster.remote(head)):
+        ref = programs.call.options(num_cpus=1).remote(programs.await_note, "late")
+        cluster.sleep(0.2)
+        other = cluster.run(head, lambda: {"task": task, "group": group}[kind](2) and None)
+        cluster.sleep(1)
+        zray.get([ref, trial.remote("late", 0)], timeout=10)
+        cluster.result(other)
+
+
+@pytest.mark.parametrize(
+    ("kind", "place"), [*itertools.product(["large task", "wide group"], ["head", "laptop"])]
+)
+@scenario
+def test_a_reservation_outlasts_long_tasks(cluster, kind, place):
+    sweeper, asker = two_nodes(cluster, place, "other")
+    cluster.run(sweeper, lambda: zray.get(submit("sweep", 12, count=100)))
+    cluster.sleep(1)
+    with cluster.driver(asker):
+        assert completions_until(cluster, REQUESTS[kind])[0] <= 24
+
+
+@pytest.mark.parametrize(
+    ("kind", "place"), [*itertools.product(["large", "default", "bundle"], PLACES)]
+)
+@scenario
+def test_a_restarting_actor_keeps_its_resources(cluster, kind, place):
+    sweeper, owner = two_nodes(cluster, "head", place, cpus=2)
+    with cluster.driver(owner):
+        options = {}
+        if kind == "bundle":
+            options["scheduling_strategy"] = PlacementGroupSchedulingStrategy(group(2))
+        policy = zray.RestartPolicy(backoff=1)
+        service = actor(
+            None if kind == "default" else 2, restart_policy=policy, max_task_retries=-1, **options
+        )
+        cluster.run(sweeper, lambda: zray.get(submit("sweep", 1000, count=20)))
+        _rivals = submit("rival", 1000, count=2, **options)
+        cluster.sleep(1)
+        for _ in range(3):
+            cluster.kill(cluster.worker(zray.get(service.pid.remote(), timeout=3)))
+        cluster.sleep(0.5)  # The job ends during a backoff, and must leak nothing.
+
+
+@scenario
+def test_an_actor_in_a_shared_worker_keeps_its_resources(cluster):
+    with cluster.driver(cluster.start(2)):
+        service = actor(1, isolation="shared", max_restarts=1, max_task_retries=-1)
+        _rivals = submit("rival", 1000, count=4)
+        cluster.kill(cluster.worker(pid := zray.get(service.pid.remote())))
+        assert zray.get(service.pid.remote(), timeout=3) != pid
+
+
+@scenario
+def test_a_group_passes_the_queued_groups_of_another_job(cluster):
+    def trials():
+        for each in [placement_group([{"CPU": 1}]) for _ in range(60)]:
+            each.wait(60)
+            programs.sleep(0.2)
+            remove_placement_group(each)
+            programs.note("sweep")
+
+    head = cluster.start(2)
+    cluster.run(head, trials)
+    advance(cluster, "sweep", 2)
+    with cluster.driver(head):
+        assert completions_until(cluster, lambda: group(1))[0] <= 3
+
+
+@pytest.mark.parametrize("place", PLACES)
+@scenario
+def test_two_groups_that_each_need_all_nodes_do_not_deadlock(cluster, place):
+    sweeper, *askers = two_nodes(cluster, place, "head", "other")
+    start_sweep(cluster, sweeper)
+    jobs = [cluster.run(node, lambda: remove_placement_group(group(3, 3))) for node in askers]
+    assert completions_until(cluster, lambda: [*map(cluster.result, jobs)])[0] <= 80
