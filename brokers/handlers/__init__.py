@@ -9,6 +9,7 @@ Files (P = pure state machine, S = does I/O):
     spillback.py         S  sends and receives the messages of spillback
     commands.py          S  carries out the commands of the state machines
     process_death.py     S  cleans up after a dead process or an ended job
+    job_cancellation.py  S  ends the driver of a cancelled job
     consumer_probes.py   S  tells a stalled generator that its consumer has died
     liveness.py          S  tells a worker which of its callers are gone for good
     handover.py          S  takes over the unanswered calls of exiting processes

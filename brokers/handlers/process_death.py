@@ -348,6 +348,8 @@ def _announce_end(node: Node, owner: str) -> None:
 
 def _job_ended(node: Node, driver: Process, code: int | None) -> None:
     state, now = "succeeded" if _has_exited(driver) and not code else "failed", node.clock()
+    if driver.is_cancelled:
+        state = "stopped"
     node.local_tables.job_ended(driver.process_id, state, now, code)
     node.shared_tables.job_ended(driver.process_id, state, now, code)
     if node.embedded and node.processes.drivers.keys() <= {driver.process_id}:

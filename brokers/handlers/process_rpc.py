@@ -31,6 +31,7 @@ from ..processes.registry import Process
 from ..telemetry.task_stats import UNHANDLED
 from . import consumer_probes, liveness, preloading
 from .commands import cancel
+from .job_cancellation import cancel_job
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -675,6 +676,12 @@ def _drain_node(node: Node, _process: Process, rpc: messages.DrainNode) -> None:
         cluster.draining.begin(rpc.timeout_s, force=rpc.force)
     elif target in cluster.members:
         cluster.members.send(target, peer_messages.Drain(rpc.timeout_s, rpc.force))
+
+
+@_handles(messages.CancelJob)
+def _cancel_job(node: Node, process: Process, rpc: messages.CancelJob) -> None:
+    cancel_job(node, rpc.job)
+    node.sender.reply(process, None)
 
 
 @_handles(messages.Voters)

@@ -401,7 +401,7 @@ class SpillbackHandlers:
     def on_return_worker(self, peer: NodeId, message: peer_messages.ReturnWorker) -> None:
         if self._scheduler.remote_grants.is_granted_to(peer, message.worker):
             self._cluster.lease_enforcement.worker_returned(message.worker)
-            self._scheduler.remote_grants.worker_returned(peer, message.worker, spent=message.spent)
+        self._scheduler.remote_grants.worker_returned(peer, message.worker, spent=message.spent)
 
     def on_to_worker(
         self, peer: NodeId, message: peer_messages.ToWorker, *payloads: Payload

@@ -23,6 +23,7 @@ class Process:
         "details",
         "dropped_lines",
         "has_failed",
+        "is_cancelled",
         "is_done",
         "knows_job",
         "locate_ticket",
@@ -57,6 +58,7 @@ class Process:
         """The worker has a handle to an actor that may outlive its job."""
         self.sent_goodbye = False
         self.has_failed = False
+        self.is_cancelled = False
         self.is_done = False
         """The process has reported that all its submitted tasks have an outcome."""
         self.dropped_lines = 0

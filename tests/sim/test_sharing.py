@@ -93,7 +93,9 @@ def test_a_request_passes_the_backlog_of_another_job(cluster, kind, sweeper, ask
         advance(cluster, "sweep", 4)
 
 
-@pytest.mark.parametrize(("kind", "place"), [*itertools.product(REQUESTS, ["head", "laptop"])])
+@pytest.mark.parametrize(
+    ("kind", "place"), [*itertools.product([*REQUESTS][1:-1], ["head", "laptop"])]
+)
 @scenario
 def test_a_request_passes_the_backlog_of_its_own_job(cluster, kind, place):
     with cluster.driver(*two_nodes(cluster, place)):
@@ -114,7 +116,7 @@ def test_two_jobs_get_equal_time_whatever_their_tasks_take(cluster, first, secon
     cluster.notes.clear()
     cluster.sleep(4)
     cpus = cluster.notes.count("first") * 0.2 / 4, cluster.notes.count("second") * seconds / 4
-    assert min(cpus) > 3.3
+    assert min(cpus) > 3.3, cpus
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -778,7 +778,7 @@ def cancel(
     keys: AddressKeys = None,
     as_json: Json = False,
 ) -> None:
-    """Stop a detached job, and wait until it has ended.
+    """Stop any job that `list jobs` shows, and wait until it has ended.
 
     Its driver gets SIGTERM, and SIGKILL after 10 s. The job is not retried.
     """

@@ -21,11 +21,14 @@ from zray.host import archives
 from zray.jobs.table import JobTable, new_job_id
 from zray.launch import config
 from zray.launch.admin_client import AdminClient
+from zray.protocol import messages
 from zray.protocol.detached_jobs import DetachedJob, JobSpec
+from zray.protocol.limits import QUERY_ROWS_MAX
 
 TIMEOUT_CODE = 124
 _POLL_S = 0.2
 _RECONNECT_S = 1.0
+_UNREACHABLE_S = 60.0
 _OUTAGES = (
     errors.NodeDiedError,
     errors.NodeStartError,
@@ -105,12 +108,64 @@ def wait(target: Target, prefix: str, timeout_s: float | None, *, as_json: bool)
 
 def cancel(target: Target, prefix: str, *, wait: bool = True) -> DetachedJob:
     """Stop a job, and return its last record. A job that has ended keeps its state."""
+    with target.node() as directory, AdminClient(directory) as client:
+        row = _find(client, prefix)
+        if not (row["is_detached"] or row["parent_job_id"]):
+            return _cancel_driver(client, row, wait=wait)
 
     def request(table: JobTable, job: DetachedJob) -> None:
         if not table.is_cancelled(job.job_id):
             table.cancel(job.job_id)
 
-    return _follow(target, prefix, math.inf if wait else 0.0, request)
+    return _follow(
+        target, row["parent_job_id"] or row["job_id"], math.inf if wait else 0.0, request
+    )
+
+
+def _rows(client: AdminClient, *filters: list[str]) -> list[dict[str, Any]]:
+    arguments = {"filters": list(filters), "limit": QUERY_ROWS_MAX, "detail": True}
+    return client.query("state", of="jobs", **arguments)["rows"]
+
+
+def _find(client: AdminClient, prefix: str) -> dict[str, Any]:
+    """Return the row of the one job with this id or prefix. A detached job goes before others."""
+    rows = _rows(client, ["job_id", "=", prefix]) or [
+        row for row in _rows(client) if prefix and row["job_id"].lower().startswith(prefix.lower())
+    ]
+    rows = [row for row in rows if row["is_detached"]] or rows
+    if len(rows) == 1:
+        return rows[0]
+    if rows:
+        ids = ", ".join(row["job_id"] for row in rows)
+        raise errors.OptionError(
+            f"{prefix!r} is ambiguous: it matches the jobs {ids}", option="job"
+        )
+    raise errors.OptionError(
+        f"there is no job {prefix!r}: use an id that `zray-node list jobs` shows", option="job"
+    )
+
+
+def _cancel_driver(client: AdminClient, row: dict[str, Any], *, wait: bool) -> DetachedJob:
+    job_id, deadline = row["job_id"], time.monotonic() + _UNREACHABLE_S
+    while row["status"] == "RUNNING":
+        if time.monotonic() > deadline:
+            raise errors.ClusterError(
+                f"job {job_id} still runs, because its node {row['node_id']} does not react:"
+                " see `zray-node status`, and cancel it again"
+            )
+        client.request(messages.CancelJob(bytes.fromhex(job_id)))
+        if not wait:
+            break
+        time.sleep(_POLL_S)
+        row = _find(client, job_id)
+    times = row["start_time"] / 1000, row["end_time"] / 1000
+    return DetachedJob(
+        *(job_id, row["entrypoint"], *times, row["status"].lower(), row["exit_code"]),
+        message=row["message"],
+        attempts=1,
+        node_id=row["node_id"],
+        driver_pid=row["driver_pid"],
+    )
 
 
 def _follow(

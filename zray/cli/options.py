@@ -237,6 +237,4 @@ WorkingDir = Annotated[
     str | None,
     typer.Option(metavar="DIR", help="The directory to run in, of which workers get a copy."),
 ]
-JobId = Annotated[
-    str, typer.Argument(metavar="ID", help="The id of a detached job, or a prefix of it.")
-]
+JobId = Annotated[str, typer.Argument(metavar="ID", help="The id of a job, or a prefix of it.")]

@@ -1177,6 +1177,13 @@ class Inspect(Request, tag=57):
     arguments: dict[str, Any]
 
 
+class CancelJob(Request, tag=219):
+    """Ends the driver of a job that is not detached, on any node. The reply does not wait."""
+
+    since = 6
+    job: ProcessId
+
+
 class Voters(Request, tag=72):
     """Requests the list of GCS voters, or adds a voter on a node, removes it, or makes it the
     leader.

@@ -1271,6 +1271,15 @@ class Drain(PeerMessage, tag=135):
     force: bool
 
 
+class CancelDriver(PeerMessage, tag=220):
+    """Ends a driver of the receiver, or asks the receiver to pass that on to the driver's node."""
+
+    since = 6
+    senders = _NODES_AND_CLIENTS
+    uses_barrier = False
+    job: ProcessId
+
+
 class Leaving(PeerMessage, tag=136):
     """The sender is draining.
 

@@ -156,6 +156,8 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.FailoverBegin: [[OTHER]],
     peer_messages.FailoverReport: [[OTHER], [[_object(OTHER), True, -1, b"\x80", b""]], True],
     peer_messages.FailoverDone: [[OTHER]],
+    peer_messages.WithdrawRequest: [1],
+    peer_messages.CancelDriver: [_process(OURS)],
     peer_messages.Drain: [30, False],
     peer_messages.Leaving: [["an actor"], 1.0],
     peer_messages.ShardReport: [
