@@ -203,12 +203,13 @@ class Claims:
         self._age_others(claim)
         claim.count -= 1
         allowances[name] = max(0, allowances[name] - 1)
+        # Tasks that had room on arrival keep their turn while their workers start.
+        if claim.passed or claim.is_overdue or not allowances[name]:
+            claim.turn = next(self._turns)
         claim.since, claim.allotted_at, claim.passed = self._state.now, inf, 0
         claim.is_reserving = claim.is_overdue = False
         if not claim.count:
             self.withdraw(name)
-        elif not allowances[name]:
-            claim.turn = next(self._turns)
 
     def withdraw(self, name: Hashable) -> None:
         """Remove a claim. The next pass hands on what was allotted to it."""

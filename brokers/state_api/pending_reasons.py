@@ -174,7 +174,7 @@ def _shortage(
             f"{_amount(units)} {name}" for name, units in without_group(needs).items()
         )
         return f"it needs {requested or 'a node'} on another node; {remote}", next_steps
-    if node.resources.fits(needs):
+    if _has_room(node, needs):
         return _startup_reason(node), []
     local, next_steps = local_shortage(node, needs)
     if spillback.table.has_others():
@@ -183,9 +183,13 @@ def _shortage(
     return local, next_steps
 
 
+def _has_room(node: Node, needs: Mapping[str, int]) -> bool:
+    return node.resources.fits(needs) and node.scheduler.claims.reserved.keys().isdisjoint(needs)
+
+
 def at_this_node(node: Node, needs: Mapping[str, int]) -> Row:
     """Explain why this node has not granted a worker with these units."""
-    if node.resources.fits(needs):
+    if _has_room(node, needs):
         return row("node", "ROOM", f"what it needs is free here, {_startup_reason(node)}")
     text, next_steps = local_shortage(node, needs)
     return row("node", "FULL", text, next=next_steps)
@@ -305,6 +309,11 @@ def _holders(node: Node, short: list[str]) -> tuple[str, list[list[bytes]]]:
     for held in node.scheduler.exiting_workers.held.values():
         if any(held.grant.amounts.get(name) for name in short if name != CPU):
             names["an ended task or actor whose processes are still exiting"] += 1
+    for kept in node.scheduler.kept_grants.by_name.values():
+        if kept.grant is not None and any(map(kept.grant.amounts.get, short)):
+            names["a restarting actor"] += 1
+    if any(map(node.scheduler.claims.reserved.get, short)):
+        names["the reservation of a larger request"] = 1
     if groups := reserving_groups(node, short):
         names["a placement group"] = groups
     if not names:

@@ -18,6 +18,7 @@ from tests.mutants.raft import VOTERS
 from tests.mutants.recovery import RECOVERY
 from tests.mutants.retention import RETENTION
 from tests.mutants.retried_calls import RETRIED_CALLS
+from tests.mutants.sharing import SHARING
 from tests.mutants.simulated import SIMULATED
 from tests.mutants.steps import STEPS
 from tests.mutants.submission import SUBMISSION
@@ -294,5 +295,6 @@ FAULTS = (
     *RETRIED_CALLS,
     *CALLERS,
     *COMMITS,
+    *SHARING,
     *TIMER_COMMITS,
 )

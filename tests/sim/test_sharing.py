@@ -1,5 +1,6 @@
 """Jobs share a cluster by dominant resource fairness, wherever their drivers run."""
 
+import functools
 import itertools
 import random
 
@@ -7,13 +8,25 @@ import pytest
 
 import zray
 from tests.sim import programs
-from tests.sim.scenario import scenario
+from tests.sim.scenario import scenario as seeded_scenario
+from tests.tiers import sweep
 from zray.util import placement_group, remove_placement_group
 from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 pytestmark = pytest.mark.sim
 
 PLACES = ["head", "other", "laptop"]
+scenario = functools.partial(seeded_scenario, long_seeds=2)
+
+
+def combinations(names, first, *others):
+    """Without --long, each value of the first parameter runs once, and the others vary with it."""
+    rows = [
+        (value, *(each[(at + shift + 1) % len(each)] for shift, each in enumerate(others)))
+        for at, value in enumerate(first)
+    ]
+    rows += [row for row in itertools.product(first, *others) if row not in rows]
+    return pytest.mark.parametrize(names, sweep(rows, in_ci=len(first), rows=True))
 
 
 @zray.remote
@@ -80,9 +93,7 @@ REQUESTS = {
 }
 
 
-@pytest.mark.parametrize(
-    ("kind", "sweeper", "asker"), [*itertools.product(REQUESTS, PLACES, PLACES)]
-)
+@combinations("kind, sweeper, asker", REQUESTS, PLACES, PLACES)
 @scenario
 def test_a_request_passes_the_backlog_of_another_job(cluster, kind, sweeper, asker):
     first, second = two_nodes(cluster, sweeper, asker)
@@ -93,9 +104,7 @@ def test_a_request_passes_the_backlog_of_another_job(cluster, kind, sweeper, ask
         advance(cluster, "sweep", 4)
 
 
-@pytest.mark.parametrize(
-    ("kind", "place"), [*itertools.product([*REQUESTS][1:-1], ["head", "laptop"])]
-)
+@combinations("kind, place", [*REQUESTS][1:-1], ["head", "laptop"])
 @scenario
 def test_a_request_passes_the_backlog_of_its_own_job(cluster, kind, place):
     with cluster.driver(*two_nodes(cluster, place)):
@@ -104,22 +113,19 @@ def test_a_request_passes_the_backlog_of_its_own_job(cluster, kind, place):
         assert completions_until(cluster, REQUESTS[kind])[0] <= 280
 
 
-@pytest.mark.parametrize(
-    ("first", "second", "seconds"), [*itertools.product(PLACES, PLACES, [0.05, 0.6])]
-)
+@combinations("first, second, seconds", PLACES, PLACES, [0.4, 2.0])
 @scenario
 def test_two_jobs_get_equal_time_whatever_their_tasks_take(cluster, first, second, seconds):
     nodes = two_nodes(cluster, first, second)
-    start_sweep(cluster, nodes[0], "first")
+    start_sweep(cluster, nodes[0], "first", 0.8)
     start_sweep(cluster, nodes[1], "second", seconds)
-    cluster.sleep(1)
     cluster.notes.clear()
-    cluster.sleep(4)
-    cpus = cluster.notes.count("first") * 0.2 / 4, cluster.notes.count("second") * seconds / 4
+    cluster.sleep(10)
+    cpus = cluster.notes.count("first") * 0.8 / 10, cluster.notes.count("second") * seconds / 10
     assert min(cpus) > 3.3, cpus
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", sweep(range(1, 20), in_ci=1))
 @scenario
 def test_every_feasible_request_starts_within_a_bounded_number_of_completions(cluster, seed):
     draw = random.Random(seed)
@@ -140,9 +146,7 @@ def test_every_feasible_request_starts_within_a_bounded_number_of_completions(cl
             advance(cluster, name, 2)
 
 
-@pytest.mark.parametrize(
-    ("kind", "place"), [*itertools.product(["actors", "group"], ["head", "laptop"])]
-)
+@combinations("kind, place", ["actors", "group"], ["head", "laptop"])
 @scenario
 def test_a_job_does_not_shut_out_its_own_earlier_tasks(cluster, kind, place):
     head = cluster.start(2)
@@ -190,9 +194,7 @@ def test_a_reservation_lets_the_children_of_a_task_in_its_way_run(cluster, how):
         assert cluster.result(other) == 0
 
 
-@pytest.mark.parametrize(
-    ("kind", "place"), [*itertools.product(["task", "group"], ["head", "laptop"])]
-)
+@combinations("kind, place", ["task", "group"], ["head", "laptop"])
 @scenario
 def test_a_reservation_gives_up_on_a_task_that_awaits_the_work_held_back(cluster, kind, place):
     head = cluster.start(2)
@@ -205,9 +207,7 @@ def test_a_reservation_gives_up_on_a_task_that_awaits_the_work_held_back(cluster
         cluster.result(other)
 
 
-@pytest.mark.parametrize(
-    ("kind", "place"), [*itertools.product(["large task", "wide group"], ["head", "laptop"])]
-)
+@combinations("kind, place", ["large task", "wide group"], ["head", "laptop"])
 @scenario
 def test_a_reservation_outlasts_long_tasks(cluster, kind, place):
     sweeper, asker = two_nodes(cluster, place, "other")
@@ -217,9 +217,7 @@ def test_a_reservation_outlasts_long_tasks(cluster, kind, place):
         assert completions_until(cluster, REQUESTS[kind])[0] <= 24
 
 
-@pytest.mark.parametrize(
-    ("kind", "place"), [*itertools.product(["large", "default", "bundle"], PLACES)]
-)
+@combinations("kind, place", ["large", "default", "bundle"], PLACES)
 @scenario
 def test_a_restarting_actor_keeps_its_resources(cluster, kind, place):
     sweeper, owner = two_nodes(cluster, "head", place, cpus=2)

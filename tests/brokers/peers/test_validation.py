@@ -207,6 +207,8 @@ SPEAKS_FOR_ALL = {
     peer_messages.JournalCopy,  # Refers to a request that was sent to the sender.
     peer_messages.FailoverReport,  # Concerns objects of the dead nodes that it names.
     peer_messages.FailoverDone,
+    peer_messages.WithdrawRequest,  # Refers to the sender's own request number.
+    peer_messages.CancelDriver,  # Any member that may run code may end any job.
     peer_messages.Drain,
     peer_messages.Leaving,
     peer_messages.ShardReport,  # The order goes back to the sender.
