@@ -42,7 +42,7 @@ from .gcs_client.function_table import RemoteFunctions
 from .gcs_client.gcs_service import GcsService
 from .handlers import consumer_probes, liveness, process_death
 from .handlers.commands import kill_worker, perform_objects
-from .handlers.job_cancellation import cancel_job
+from .handlers.job_cancellation import on_cancel_driver
 from .handlers.process_rpc import code_arrived
 from .handlers.spillback import SpillbackHandlers
 from .journals.journal_copies import JournalCopies
@@ -185,7 +185,7 @@ class Cluster:
         self.members.on_any_peer(peer_messages.LinkHello, self.on_hello)
         self.members.on(peer_messages.ProbeConsumer, partial(consumer_probes.on_peer_probe, self))
         self.members.on_request(peer_messages.FindHeld, partial(liveness.on_peer_request, self))
-        self.members.on(peer_messages.CancelDriver, lambda _peer, it: cancel_job(node, it.job))
+        self.members.on(peer_messages.CancelDriver, partial(on_cancel_driver, node))
         self.members.on(peer_messages.JobEnded, self._on_job_ended)
         arrivals, control = self.inbox.descriptors
         node.loop.watch(arrivals, self._readable, may_only_relay=True)

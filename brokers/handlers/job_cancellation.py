@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from zray.protocol import peer_messages
-from zray.protocol.ids import ProcessId, node_of
+from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import JOB_CANCEL_GRACE_S
 from zray.protocol.roles import Role
 
@@ -43,6 +43,10 @@ def cancel_job(node: Node, job: ProcessId) -> None:
         peers = [node_of(job)] if node.role is Role.NODE else [each.node for each in members.nodes]
         for peer in filter(members.__contains__, peers):
             members.send(peer, peer_messages.CancelDriver(job))
+
+
+def on_cancel_driver(node: Node, _peer: NodeId, message: peer_messages.CancelDriver) -> None:
+    cancel_job(node, message.job)
 
 
 def _signal(node: Node, job: ProcessId, number: signal.Signals) -> None:

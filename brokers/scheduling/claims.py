@@ -99,6 +99,10 @@ class Claims:
         for claim in self._collect_requests(keys):
             claim.count = int(has_memory)
             yield claim
+        yield from self._collect_bundles(keys)
+
+    def _collect_bundles(self, keys: list[SchedulingKey]) -> Iterator[Claim]:
+        state = self._state
         for request in self.bundles.values():
             if (claim := self.by_name.get(request)) is None:
                 needs = sum(map(Counter, request.parts), Counter[str]())

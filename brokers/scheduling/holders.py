@@ -43,8 +43,9 @@ class Holders:
     def forget_jobs(self) -> None:
         """Forget the jobs that have neither workers nor tasks here."""
         if self._patience_s:
-            users = (*self._state.workers.values(), *self._state.queues.by_key)
-            for job in self._patience_s.keys() - {job_of(each.env) for each in users}:
+            used = {worker.env for worker in self._state.workers.values()}
+            used.update(key.env for key in self._state.queues.by_key)
+            for job in self._patience_s.keys() - map(job_of, used):
                 del self._patience_s[job]
 
     def tasks(self) -> dict[WorkerState, Grant]:

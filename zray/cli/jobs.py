@@ -124,7 +124,7 @@ def cancel(target: Target, prefix: str, *, wait: bool = True) -> DetachedJob:
 
 def _rows(client: AdminClient, *filters: list[str]) -> list[dict[str, Any]]:
     arguments = {"filters": list(filters), "limit": QUERY_ROWS_MAX, "detail": True}
-    return client.query("state", of="jobs", **arguments)["rows"]
+    return list(client.query("state", of="jobs", **arguments)["rows"])
 
 
 def _find(client: AdminClient, prefix: str) -> dict[str, Any]:
