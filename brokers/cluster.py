@@ -23,7 +23,6 @@ from zray import errors
 from zray.net.peer_dealers import LinkState
 from zray.net.peer_links import LINK_TIMEOUT_S_MIN
 from zray.protocol import knobs, peer_messages
-from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.codec import encode
 from zray.protocol.ids import node_of
 from zray.protocol.link_packets import outbound_only_address
@@ -350,7 +349,7 @@ class Cluster:
             elif isinstance(command, EndIncarnation):
                 is_ending = self.node.embedded or self.draining.is_terminating
                 is_ending = is_ending or self.node.planned_stops.is_stop_requested
-                is_ephemeral = EPHEMERAL_LABEL in self.node.settings.get("labels", ())
+                is_ephemeral = self.node.is_ephemeral(self.node.node_id)
                 will_restart = self.node.will_restart = not (is_ending or is_ephemeral)
                 end_incarnation(self.node.loop, command.reason, will_restart=will_restart)
         if (
@@ -554,7 +553,9 @@ class Cluster:
             self.actor_subscriptions.node_joined(peer)
         if role is Role.NODE:
             self.spillback_handlers.node_joined(peer, details.load)
-            self.lineage.node_joined(peer)
+            # The first backup inherits this node's copies of durable journals, so it should last.
+            is_lasting = not self.node.is_ephemeral(self.node.node_id)
+            self.lineage.node_joined(peer, is_avoided=is_lasting and self.node.is_ephemeral(peer))
             self.journals.node_joined(peer)
             self.actor_failover.node_joined(peer)
             for job in self._ended_jobs:  # A third node may have leased its workers for the job.

@@ -54,6 +54,7 @@ from zray.net import node_sockets, tokens, unix_stream
 from zray.net.endpoints import LISTENER_SUFFIX
 from zray.net.poller import READABLE
 from zray.protocol import knobs, messages
+from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.buffers import Buffer
 from zray.protocol.codec import Decoder, encode
 from zray.protocol.end_reasons import NODE_STOPS
@@ -234,6 +235,7 @@ class Node:
             is_referenced=lambda actor: actor in self.objects.entries,
             clock=lambda: self.loop.now,
             boot_clock=self.loop.boot_clock,
+            is_ephemeral=self.is_ephemeral,
             untried_node=self.scheduler.feasibility.untried_node,
             is_node_available=lambda node: (
                 self.cluster is None or self.cluster.journals.is_available(node)
@@ -590,6 +592,13 @@ class Node:
         worker = self.scheduler.workers.get(process_id)
         return job_of(worker.env) if worker is not None else ""
 
+    def is_ephemeral(self, node: bytes) -> bool:
+        """Return whether this node or a linked one deletes its files when it stops."""
+        if node == self.node_id:
+            return EPHEMERAL_LABEL in (self.settings.get("labels") or ())
+        member = None if self.cluster is None else self.cluster.members.get(node)
+        return member is not None and EPHEMERAL_LABEL in member.details.labels
+
     def malformed(self) -> int:
         """Return the number of rejected messages and connections."""
         return self._malformed + self.handshakes.refused
@@ -630,6 +639,8 @@ class Node:
             return
         self.processes.by_routing_id[self.routing_id(process_id)] = process
         self.objects.process_joined(process_id)
+        if role == "driver" and self.role is not Role.NODE and self.cluster is not None:
+            welcome["member"] = details["member"] = self.cluster.key_list_sharing.own_member
         descriptors = self.store.segment.fds()
         welcome |= {
             "secret": self.secret,
@@ -643,6 +654,7 @@ class Node:
             "role": self.role,
             "spin": self._may_spin,
             "in_cluster": bool(self.objects.node_id),
+            "is_ephemeral": self.is_ephemeral(self.node_id),
         }
         stream.queue(encode(messages.Welcome(welcome)), descriptors)
         self.loop.watch(stream.fileno(), lambda: self._read_control_channel(process))
@@ -758,6 +770,7 @@ class Node:
             self.output_log.close()
         self.driver_exits.close()
         self.replica_syncs.close()
+        self.queries.disk_jobs.close()
         self.backup_marks.close()
         self.revival.close()
         self.local_tables.close(self.clock())

@@ -181,6 +181,7 @@ class WorkerProcess(ExecutionContext):
         os.environ["ZRAY_JOB_ID"] = job["job"]
         self.runtime.job.script_modules = job.get("script_modules")
         self.runtime.job.namespace = job["namespace"]
+        self.runtime.job.member, self.runtime.job.cwd = job.get("member", ""), job["cwd"]
         self.runtime.error_log.is_enabled = job.get("errors", True)
 
     def run_exit_functions(self) -> None:

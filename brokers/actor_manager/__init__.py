@@ -15,6 +15,7 @@ Files (P = pure state machine, S = does I/O):
     death_notices.py        S  the errors and notifications that callers get when an actor dies
     remote_actors.py        S  asks a remote actor's owner node whether the actor is alive
     subscriptions.py        S  relays the state of remote actors to local processes
+    lasting_nodes.py        P  keeps the only journal of a durable actor off ephemeral nodes
     leases.py               P  the leases under which executing nodes run actors
     fencing.py              P  delays restarts until an unreachable worker has surely stopped
     lease_enforcement.py    S  the I/O layer of leases and fencing

@@ -60,6 +60,7 @@ from ..processes.outbox import Outbox
 from ..resources.node_resources import Grant, read_request
 from ..resources.node_selection import SPREAD, NodeConstraints, read_where
 from ..scheduling.types import Kill, WorkerRequest
+from .lasting_nodes import ephemeral_node_error, needs_lasting_node, only_lasting
 from .recent_names import RecentNames
 from .restarts import IncarnationEnd, Restart, RestartTracker
 from .shared_workers import SharedWorkerKind, SharedWorkers
@@ -397,11 +398,13 @@ class ActorManager:
         boot_clock: Callable[[], float] = lambda: 0.0,
         untried_node: Callable[[NodeConstraints, dict[str, int]], NodeId | None] = lambda *_: None,
         is_node_available: Callable[[NodeId], bool] = lambda _node: True,
+        is_ephemeral: Callable[[NodeId], bool] = lambda _node: False,
     ) -> None:
         self.clock, self._boot_clock = clock, boot_clock
         self._backoffs: list[tuple[float, ActorId]] = []
         """A heap of the actors that wait for their `restart_at`. Some may have died."""
         self._is_referenced = is_referenced
+        self._is_ephemeral = is_ephemeral
         self.untried_node = untried_node
         """Feasibility.untried_node() of the node's scheduler."""
         self.is_node_available = is_node_available
@@ -509,6 +512,8 @@ class ActorManager:
             where = replace(where, node=actor.journal_node, soft=soft, preferred=())
         elif (node := self._node_before_reload(actor)) and not (where.group or where.node):
             where = replace(where, node=node, soft=True, preferred=())
+        if needs_lasting_node(actor.spec) and (actor.can_change_node or not actor.journal_node):
+            where = self._on_lasting_node(actor, where)
         self.commands.append(
             WorkerRequest(
                 actor.actor,
@@ -519,6 +524,21 @@ class ActorManager:
                 where,
             )
         )
+
+    def _on_lasting_node(self, actor: Actor, where: NodeConstraints) -> NodeConstraints:
+        """Exclude the ephemeral nodes, unless a new actor fits no other and would only wait."""
+        lasting = only_lasting(where)
+        if where.soft and self._is_ephemeral(where.node):
+            lasting = replace(lasting, node=b"", soft=False)
+        return lasting if actor.journal_node or self._fitting_node(actor.spec, lasting) else where
+
+    def check_lasting_node(self, spec: ActorSpec) -> None:
+        """Raise DurabilityError if a new actor needs a lasting node, and fits only others."""
+        where = read_where(spec.where)
+        if needs_lasting_node(spec) and not self._fitting_node(spec, only_lasting(where)):
+            node = where.node if where.node and not where.soft else self._fitting_node(spec, where)
+            if node and self._is_ephemeral(node):
+                raise ephemeral_node_error(spec, node)
 
     def _node_before_reload(self, actor: Actor) -> NodeId:
         """Return the node that a reloading actor should stay on, for its files and ports."""
@@ -699,8 +719,10 @@ class ActorManager:
             self._kill_for_restart(worker, _NOT_LOADED)
 
     def _untried_node_for(self, actor: Actor) -> NodeId | None:
-        where, spec = actor.where, actor.spec
-        needs = {} if actor.shared else {**spec.placement, **spec.resources}
+        return self._fitting_node(actor.spec, actor.where)
+
+    def _fitting_node(self, spec: ActorSpec, where: NodeConstraints) -> NodeId | None:
+        needs = {} if spec.isolation == "shared" else {**spec.placement, **spec.resources}
         return self.untried_node(where, where.amounts(read_request(needs)))
 
     def _skip_incarnation(self, actor: Actor) -> None:

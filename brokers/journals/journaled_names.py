@@ -148,6 +148,8 @@ class JournaledNames:
             if seen is None:
                 return None
             source = self._source_node(seen.record, spec)
+            if not source:
+                self._node.actor_manager.check_lasting_node(spec)
             if source or self._is_cataloged(spec):
                 record = policy.next_record(
                     seen.record if source else None,

@@ -25,7 +25,7 @@ from zray import errors
 from zray.journal.journal import DamagedJournalError, first_record, remove_journal
 from zray.journal.journal_reader import CREATION
 from zray.journal.journal_store import JournalStore
-from zray.protocol import knobs
+from zray.protocol import knobs, outcome
 from zray.protocol.code_ids import with_dependencies
 from zray.protocol.ids import JOB_VARIABLE, ActorId, NodeId, external_process_id, object_id
 from zray.protocol.journal_records import (
@@ -41,14 +41,16 @@ from zray.protocol.packing import unpackb
 from zray.protocol.roles import Role
 from zray.protocol.runtime_env import IS_REVIVED, other_python_of
 from zray.protocol.specs import encode_actor
+from zray.serialization.exceptions import encode_exception
 
+from ..actor_manager.lasting_nodes import ephemeral_node_error, needs_lasting_node
 from ..actor_manager.manager import Actor, Start
 from ..processes.loop import SWEEP_S, Condition
 from . import revival_policy as policy
 from .in_sync_sets import InSyncSets
 from .journal_catalog import Catalog, GcsCatalog, LocalCatalog, Snapshot
 from .journal_claims import Claim, JournalClaims
-from .revival_texts import delete_advice, why_ahead, why_away, why_foreign
+from .revival_texts import delete_advice, why_ahead, why_away, why_ephemeral, why_foreign
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -227,7 +229,15 @@ class Revival:
         node, holder = self._node, self.present().get(actor.journal_node)
         if holder is None:
             return False  # The worker is lost with its node.
-        if actor.has_replica and actor.journal_node != node.node_id:
+        is_moving = actor.has_replica and actor.journal_node != node.node_id
+        # A journal that release 0.4 has put on an ephemeral node stays, and problems() reports it.
+        is_new = is_moving or not actor.lifecycle.has_journal
+        if is_new and needs_lasting_node(actor.spec) and node.is_ephemeral(actor.journal_node):
+            error = ephemeral_node_error(actor.spec, actor.journal_node)
+            cause = outcome.error(encode_exception(error, where="node"))
+            node.actor_manager.kill(actor.actor, cause, no_restart=True, lost=is_moving)
+            return False
+        if is_moving:
             # A revived actor has moved. This node stays the holder until the copy is verified.
             node.loop.spawn(self._verify_and_start(actor))
             return False
@@ -588,6 +598,8 @@ class Revival:
             if self._is_ahead(copy) and not self.is_away(self.catalog.records[copy.record.key]):
                 yield why_ahead(copy.record, store.path(actor))
         is_leader = cluster is None or cluster.gcs.leader_tracker.is_leader_local
+        if is_leader and self.catalog.records:
+            yield from map(why_ephemeral, self._only_on_ephemeral_nodes())
         away = [record for record in self.catalog.records.values() if self.is_away(record)]
         present = self.present() if away else {}
         for record in away:
@@ -595,6 +607,12 @@ class Revival:
                 yield f"{record.label} cannot be revived here: {problem}"
             elif is_leader and record.holders and not policy.usable_nodes(record, present):
                 yield why_away(record, present)
+
+    def _only_on_ephemeral_nodes(self) -> Iterator[JournalRecord]:
+        ephemeral = {at for node, at in self.present().items() if self._node.is_ephemeral(node)}
+        for record in self.catalog.records.values() if ephemeral else ():
+            if record.is_durable and record.holders and ephemeral.issuperset(record.holders):
+                yield record
 
     def problem_of(self, key: bytes) -> str:
         """Return why this node's last attempt to revive an actor has failed, or ""."""

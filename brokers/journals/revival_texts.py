@@ -57,3 +57,12 @@ def why_ahead(record: JournalRecord, path: str) -> str:
         " a salvage of it (`zray-node state --salvage`) over the actor's journals, and create the"
         " actor again"
     )
+
+
+def why_ephemeral(record: JournalRecord) -> str:
+    advice = (
+        "`zray-node drain` of those nodes hands it on"
+        if record.spec.survives_node
+        else 'end it with zray.kill(), and create it again with survives="node"'
+    )
+    return f"{record.label} has its durable state only on ephemeral nodes: {advice}"

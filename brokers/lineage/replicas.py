@@ -88,9 +88,9 @@ class LineageReplicas:
 
     # -- this node's lineage -----------------------------------------------------------------------
 
-    def node_joined(self, node: NodeId) -> None:
+    def node_joined(self, node: NodeId, *, is_avoided: bool = False) -> None:
         """Consider a newly linked node as a backup."""
-        self.replication.node_joined(node, self._loop.now)
+        self.replication.node_joined(node, self._loop.now, is_avoided=is_avoided)
         self._perform()
 
     def node_lost(self, node: NodeId) -> None:

@@ -66,6 +66,7 @@ class LineageReplication:
         self.nodes: set[NodeId] = set()
         self.full: set[NodeId] = set()
         """The nodes that could not store their last message."""
+        self._avoided: set[NodeId] = set()
         self.backups: dict[NodeId, _Backup] = {}
         self.ranges: dict[str, tuple[int, int]] = {}
         """By job: the range [first, end) of records to replicate."""
@@ -73,8 +74,10 @@ class LineageReplication:
 
     # -- nodes -----------------------------------------------------------------------------------
 
-    def node_joined(self, node: NodeId, now: float) -> None:
-        """Add a candidate for a backup."""
+    def node_joined(self, node: NodeId, now: float, *, is_avoided: bool = False) -> None:
+        """Add a candidate for a backup. An avoided one is chosen only after the others."""
+        if is_avoided:
+            self._avoided.add(node)
         self._chooses_at = min(self._chooses_at, now + self._settle_s)
         self.nodes.add(node)
         self._choose(now)
@@ -92,6 +95,7 @@ class LineageReplication:
     def node_lost(self, node: NodeId, now: float) -> None:
         """Remove a node. If it was a backup, its replacement receives all records."""
         self.nodes.discard(node)
+        self._avoided.discard(node)
         self.full.discard(node)
         self.backups.pop(node, None)
         self._choose(now)
@@ -102,7 +106,7 @@ class LineageReplication:
             return
         others = sorted(
             self.nodes - self.backups.keys(),
-            key=lambda each: (each in self.full, crc32(self.own + each)),
+            key=lambda each: (each in self.full, each in self._avoided, crc32(self.own + each)),
         )
         for node in others[: max(0, self.copies - len(self.backups))]:
             self.backups[node] = _Backup({})

@@ -58,6 +58,12 @@ class KeyListSharing:
 
     # -- distribution ----------------------------------------------------------------------------
 
+    @property
+    def own_member(self) -> str:
+        """The member whose key this node presents, or "client" in a cluster without keys."""
+        keys = self._keys
+        return str(Role.CLIENT) if keys is None else keys.member(self._key_role)
+
     def serve(self) -> None:
         """Send the list to all peers if it has changed. This is cheap otherwise.
 

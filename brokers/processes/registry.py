@@ -120,6 +120,8 @@ class Processes:
             "env_vars": process.details.get("env_vars", {}),
             "errors": process.details.get("errors", True),
         }
+        if member := process.details.get("member"):
+            self.jobs[job]["member"] = member
 
     def forget_jobs(self, living: set[str]) -> None:
         """Forget all jobs except those in `living` and those of connected drivers."""

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 _NUMBERED = re.compile(r"([0-9a-f]{1,16}):([0-9a-f]{1,16})")
 _HEX = re.compile(r"[0-9a-f]+")
 _ID_DIGITS, _PROCESS_DIGITS = 32, 16
+_PACKAGES_S = 0.5
+"""init() waits this long for the package versions of a node."""
 _SHARDS_EXPLAINED_MAX = knobs.counts(4)
 """`why` explains this many shards of KeyedActors, those with the oldest running calls."""
 
@@ -284,6 +286,17 @@ async def _shards(node: Node, _arguments: dict[str, Any]) -> Any:
     return {"rows": sorted(rows, key=order), "missing": _missing(result)}
 
 
+async def _packages(node: Node, arguments: dict[str, Any]) -> Any:
+    """Return the other nodes' rows. They serve only a warning, so a late node is left out."""
+    members = () if node.cluster is None else node.cluster.members.nodes
+    nodes = [each.node for each in members if _is_reachable(node, each.node)]
+    try:
+        result = await node.queries.query(nodes, "packages", arguments, reply_s=_PACKAGES_S)
+    except errors.ClusterError:  # Too many queries are in progress, and init() must not fail.
+        return []
+    return [row for rows in result.rows.values() for row in rows]
+
+
 async def _demand(node: Node, arguments: dict[str, Any]) -> Any:
     """Return each node's report for the autoscaler, and the nodes that have sent none."""
     own = {node.node_id: {"with_groups": True}}
@@ -516,6 +529,7 @@ HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Awaitable[Any]]] = {
     "metrics": _metrics,
     "cluster_status": _cluster_status,
     "demand": _demand,
+    "packages": _packages,
     "why": _why,
     "shards": _shards,
     "actor_activity": _actor_activity,

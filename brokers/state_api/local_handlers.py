@@ -7,12 +7,15 @@ reported their state.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from itertools import islice
 from string import hexdigits
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
+from zray.host import packages
+from zray.host.paths import from_portable
 from zray.protocol import knobs
 from zray.protocol.ids import object_id
 from zray.protocol.limits import QUERY_ROWS_MAX
@@ -196,6 +199,22 @@ def _is_log_position(after: Any) -> bool:
     return type(after) is list and len(after) == 2 and all(type(each) is int for each in after)
 
 
+async def _packages(node: Node, arguments: dict[str, Any]) -> list[Any]:
+    """Return the packages of which a job's workers would import another major version here."""
+    path, majors = arguments.get("path"), arguments.get("majors")
+    if type(majors) is not dict or type(path) is not list or {*map(type, path)} - {str}:
+        raise errors.RemoteProtocolError("path must be a list of texts, and majors a dict")
+    found: dict[str, packages.Package | None] = {}
+    # A worker looks in its driver's directories first. They may be on a slow network file system.
+    entries = [*map(from_portable, path), *sys.path]
+    await node.queries.disk_jobs.run(lambda: found.update(packages.installed(entries)))
+    return [
+        {"name": name, "version": package.version, "host": os.uname().nodename}
+        for name, major in majors.items()
+        if (package := found.get(name)) and packages.major_of(package.version) != major
+    ]
+
+
 LOCAL_HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Awaitable[list[Any]]]] = {
     "rows": _rows,
     "counts": _counts,
@@ -207,6 +226,7 @@ LOCAL_HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Awaitable[list[Any]]]
     "actor_activity": actor_activity,
     "shards": local_shards,
     "find": _find,
+    "packages": _packages,
     "log": _log,
     "backup": run_local_step,
     "ledgers": lineage_rows.list_logs,

@@ -29,6 +29,7 @@ from zray.protocol.packing import packb
 from zray.protocol.peer_messages import Query, QueryNext, QueryRows
 from zray.protocol.roles import Role
 
+from ..journals.disk_jobs import DiskJobs
 from ..processes.requests import timeout_error
 from .incremental import Steps, TimeSlicer, ends_step
 from .scatter_gather import GatherResult, ScatterGather
@@ -42,7 +43,7 @@ _BUFFERED_ROWS_MAX = knobs.raises(4 * QUERY_ROWS_MAX)
 """The rows of replies that a node keeps for other nodes to fetch. Beyond it, a query reports this
 node as missing."""
 
-_NOT_FOR_GATEWAYS = frozenset(("log", "actor_activity", "find", "backup", "demand"))
+_NOT_FOR_GATEWAYS = frozenset(("log", "actor_activity", "find", "backup", "demand", "packages"))
 """The queries that a gateway may not make. Logs may contain anything, and a gateway is only meant
 to call actors."""
 GCS = b"gcs"
@@ -75,6 +76,7 @@ class PeerQueries:
         self._cursors = itertools.count(1)
         self._buffered: dict[tuple[NodeId, int], deque[list[Any]]] = {}
         """The pages that other nodes have not fetched yet, by (node, cursor)."""
+        self.disk_jobs = DiskJobs(node.loop)
         self.slicer = TimeSlicer(node.loop)
         """The replies that are being computed or merged."""
         self.clocks: dict[NodeId, ClockOffset] = {}
@@ -95,6 +97,7 @@ class PeerQueries:
         rows_max: int = QUERY_ROWS_MAX,
         per_node: Mapping[NodeId, dict[str, Any]] | None = None,
         read_gcs: Callable[[], Awaitable[list[Any]]] | None = None,
+        reply_s: float | None = None,
     ) -> GatherResult:
         """Send a query to some nodes, which may include this one, and gather their rows.
 
@@ -102,6 +105,7 @@ class PeerQueries:
             rows_max: the limit on the rows of all sources together.
             per_node: additional arguments for individual nodes.
             read_gcs: returns the rows of the additional source GCS.
+            reply_s: the time that another node has for a reply, if not QUERY_REPLY_S.
 
         Raises:
             ClusterError: too many queries are in progress.
@@ -114,7 +118,9 @@ class PeerQueries:
             elif source == self._node.node_id:
                 rows = self._read_locally(name, own_arguments)
             else:
-                await self._read_pages(source, name, own_arguments, result)
+                await self._read_pages(
+                    source, name, own_arguments, result, reply_s or QUERY_REPLY_S
+                )
                 return
             late = timeout_error(QUERY_REPLY_S)
             result.add_page(source, await self._loop.wait_for(rows, QUERY_REPLY_S, late))
@@ -126,7 +132,12 @@ class PeerQueries:
         return result
 
     async def _read_pages(
-        self, peer: NodeId, name: str, arguments: dict[str, Any], result: GatherResult
+        self,
+        peer: NodeId,
+        name: str,
+        arguments: dict[str, Any],
+        result: GatherResult,
+        reply_s: float,
     ) -> None:
         cluster, deadline = self._node.cluster, self._loop.now + QUERY_TIMEOUT_S
         if cluster is None or peer not in cluster.members:
@@ -134,7 +145,7 @@ class PeerQueries:
         request: Query | QueryNext = Query(what=name, arguments=arguments)
         while self._loop.now < deadline:
             requested_at = time.time()
-            page = await cluster.members.request(peer, request, QueryRows, QUERY_REPLY_S)
+            page = await cluster.members.request(peer, request, QueryRows, reply_s)
             self._measure_clock(peer, requested_at, page.received_at, page.sent_at)
             if page.error is not None:
                 raise errors.ClusterError(page.error)

@@ -124,6 +124,12 @@ def test_the_directory_is_private_and_no_name_leaves_it(node, tmp_path):
     directory.chmod(0o770)
     with pytest.raises(DurabilityError, match="other users can write"):
         counter(directory)
+    directory.chmod(0o2777)
+    with pytest.raises(DurabilityError, match="other users can write"):
+        counter(directory)
+    directory.chmod(0o2770)  # Kubernetes sets this mode for an fsGroup.
+    zray.kill(counter(directory))
+    assert stat.S_IMODE(directory.stat().st_mode) == 0o700
 
 
 def test_namespaces_have_separate_states(node, tmp_path):

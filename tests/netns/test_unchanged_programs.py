@@ -13,6 +13,7 @@ from tests.netns.conftest import temporary_hosts
 from tests.netns.hosts import HOME, NODE_DIRECTORY, PROJECT
 from tests.waiting import wait_until
 
+DURABLE = f"{NODE_DIRECTORY}/durable/laptop"
 PRELUDE = """
 import os, sys, pytest, zray
 def on(name, code, **options):
@@ -362,6 +363,30 @@ def test_a_late_node_gets_the_modules_and_with_another_python_only_its_own_work(
     late.run("zray-node", "stop")
 
 
+def test_init_warns_once_of_an_imported_package_with_another_major_version(machines):
+    _head, worker, laptop = machines
+    versions = {
+        "major": ("1.26", "2.4"),
+        "minor": ("1.1", "1.2"),
+        "unused": ("1.0", "2.0"),
+        "dated": ("2024.1", "2025.1"),
+    }
+    own = f"{HOME}/venv/site-packages"
+    for name, (here, there) in versions.items():
+        for host, site, version in ((laptop, own, here), (worker, f"{HOME}/site-packages", there)):
+            host.write(f"{site}/{name}/__init__.py", "")
+            host.write(f"{site}/{name}_dist-{version}.dist-info/RECORD", f"{name}/__init__.py,,")
+    program = f"""
+        sys.path.insert(1, {own!r})
+        import major, minor, dated
+        zray.init(), zray.shutdown(), zray.init()
+    """
+    (warning,) = laptop.python(script(program)).wait().splitlines()
+    assert warning.startswith("zray: major-dist is 1.26 here and 2.4 on worker. ")
+    shutil.copytree(laptop.path(own), worker.path(own))  # A worker prefers its driver's path.
+    assert laptop.python(script(program)).wait() == ""
+
+
 # -- durable directories ---------------------------------------------------------------------------
 
 
@@ -382,10 +407,13 @@ def test_a_remote_driver_resumes_and_deletes_its_durable_state(machines):
         keyed.close(delete_state="delete" in sys.argv)
     """
     first = laptop.python(script(COUNTER, program)).wait().splitlines()
-    assert first == [f"zray: durable='runs/7' starts empty in worker:{HOME}/runs/7", str([1] * 6)]
-    assert len([*worker.path(f"{HOME}/runs/7").glob("*.journal")]) == 7
+    assert first == [
+        f"zray: durable='runs/7' starts empty in worker:{DURABLE}/runs/7",
+        str([1] * 6),
+    ]
+    assert len([*worker.path(f"{DURABLE}/runs/7").glob("*.journal")]) == 7
     assert laptop.python(script(COUNTER, program), "delete").wait() == str([2] * 6)
-    assert not [*worker.path(f"{HOME}/runs/7").glob("*.journal")]
+    assert not [*worker.path(f"{DURABLE}/runs/7").glob("*.journal")]
 
 
 @pytest.mark.long
@@ -414,7 +442,7 @@ def test_a_remote_driver_never_starts_empty_while_its_state_is_absent(machines):
     laptop.write("count.py", script(COUNTER, program))
     assert laptop.run("python count.py worker").endswith("\n1")
     worker.run("zray-node", "stop")
-    place = f"worker:{HOME}/absent"
+    place = f"worker:{DURABLE}/absent"
     assert f"state in {place}" in laptop.run("ZRAY_ADDRESS=local python count.py", check=False)
     shutil.rmtree(laptop.path("absent"))  # Another laptop has only the cluster's record.
     assert f"its state is in {place}" in laptop.run("python count.py", check=False)

@@ -38,7 +38,7 @@ from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import ActorOptions, MethodOptions, holds_devices
-from zray.protocol import knobs
+from zray.protocol import knobs, version
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.specs import JOURNALED, ActorSpec, Lifecycle, MethodSpec, RestartSpec
 from zray.remote_function import (
@@ -247,6 +247,12 @@ class ActorClass(CalledWithOptions):
             return self._in_cluster_directory().remote(*args, **kwargs)
         if self._actor_spec.detached and runtime.is_remote_driver:
             return self._create_in_cluster(args, kwargs)
+        if options.durable is True and runtime.connection.welcome.get("is_ephemeral"):
+            # The creator's node owns the actor, and keeps the replica of its journal.
+            running = options.get_if_exists and named_handle(options.name or "", options.namespace)
+            if isinstance(running, ActorHandle):
+                return self._checked(running)
+            return self._create_in_cluster(args, kwargs)
         if options.get_if_exists:
             return self._get_or_create(runtime, args, kwargs)
         return self._create(runtime, args, kwargs)
@@ -327,12 +333,16 @@ class ActorClass(CalledWithOptions):
         return ActorClass(self._cls, options, self._facts)
 
     def _create_in_cluster(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorHandle:
-        """Create a detached actor from a task, because a remote driver's node exits with it."""
+        """Create a detached actor from a task, because this process's node does not last."""
         from zray.actor.delegation import call_in_cluster, refs_in
 
         pending = {ref.id for ref in refs_in(*args, **kwargs) if not ref.done()}
-        source = global_state.runtime().connection.node
-        return call_in_cluster("create_detached", _create, self, args, kwargs, source, pending)
+        runtime = global_state.runtime()
+        fields: list[Any] = [self, args, kwargs, runtime.connection.node, pending]
+        if runtime.job.captured_group and version.in_use() >= 6:
+            fields.append(runtime.job.captured_group)
+        is_durable = self._options.durable is True
+        return call_in_cluster("create_detached", _create, *fields, lasting=is_durable)
 
     def _prepare(self) -> CoreWorker:
         runtime = global_state.runtime()
@@ -396,12 +406,18 @@ def _create(
     kwargs: dict[str, Any],
     source: bytes,
     pending: set[bytes],
+    captured_group: list[Any] | None = None,
 ) -> ActorHandle:
     """Create a detached actor with arguments that outlive the node of its driver, ``source``."""
     from zray.actor.delegation import adopt_refs, refs_in
 
     adopt_refs(refs_in(*args, **kwargs), source, pending)
-    return actor.remote(*args, **kwargs)
+    job = global_state.runtime().job
+    before, job.captured_group = job.captured_group, captured_group
+    try:
+        return actor.remote(*args, **kwargs)
+    finally:
+        job.captured_group = before
 
 
 class Actor:

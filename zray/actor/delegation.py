@@ -14,6 +14,7 @@ from zray import errors
 from zray.client import global_state
 from zray.client.arguments import encode_arguments
 from zray.options.table import TaskOptions
+from zray.protocol.autoscaling import LASTING
 from zray.protocol.ids import NodeId, ObjectId, node_of
 from zray.refs import ObjectRef, restore
 from zray.remote_function import RemoteFunction
@@ -21,10 +22,13 @@ from zray.remote_function import RemoteFunction
 T = TypeVar("T")
 
 
-def call_in_cluster(name: str, function: Callable[..., T], *args: Any) -> T:
-    """Run `function` as a task, without retries, and raise zray's own errors unwrapped."""
+def call_in_cluster(name: str, function: Callable[..., T], *args: Any, lasting: bool = False) -> T:
+    """Run `function` as a task, without retries, and raise zray's own errors unwrapped.
+
+    With `lasting`, the task runs on a node that is not ephemeral.
+    """
     try:
-        result: T = _task(name, function).remote(*args).result()
+        result: T = _task(name, function, lasting).remote(*args).result()
     except errors.TaskError as error:
         if isinstance(error.cause, errors.ZrayError):
             raise error.cause from None
@@ -33,8 +37,9 @@ def call_in_cluster(name: str, function: Callable[..., T], *args: Any) -> T:
 
 
 @cache
-def _task(name: str, function: Callable[..., Any]) -> RemoteFunction:
-    options = TaskOptions.parse({"num_cpus": 0, "max_retries": 0, "name": name})
+def _task(name: str, function: Callable[..., Any], lasting: bool = False) -> RemoteFunction:
+    where = {"label_selector": LASTING, "placement_group": None} if lasting else {}
+    options = TaskOptions.parse({"num_cpus": 0, "max_retries": 0, "name": name, **where})
     return RemoteFunction(function, options)
 
 

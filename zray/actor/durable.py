@@ -27,7 +27,7 @@ def create(
 ) -> tuple[ObjectRef[Any], ActorRoute]:
     """Do as ActorClient.create() does, for a durable actor."""
     if isinstance(options.durable, str):
-        durable, node = _locate(runtime, options.durable, spec.namespace, spec.name or "")
+        durable, node = _locate(runtime, options, options.durable, spec.namespace, spec.name or "")
         if spec.where is None and spec.isolation == "process":
             # A preference suffices, because a machine without the directory passes the actor on.
             spec = replace(spec, where=["DEFAULT", node, True, {}])
@@ -58,22 +58,28 @@ def _stored_subscriptions(spec: DurableSpec) -> list[SubscriptionChange]:
 
 
 def _locate(
-    runtime: CoreWorker, directory: str, namespace: str, name: str
+    runtime: CoreWorker, options: ActorOptions, directory: str, namespace: str, name: str
 ) -> tuple[DurableSpec, bytes]:
     """Return the spec of an actor, and a node that has its directory."""
     connection = runtime.connection
     if isinstance(directory, ClusterDirectory):
         spec = DurableSpec(location_of(str(directory)), namespace, name, directory.token)
         return remote_durable.with_stored_namespace(spec), directory.node
-    spec = durable_directory.prepare(os.path.expanduser(directory), namespace, name)
+    node, (_own, site) = connection.node, remote_durable.prepare_here(directory)
+    spec = DurableSpec(location_of(site.path), namespace, name, site.token)
     stored = durable_directory.find_state(spec)
     if connection.welcome["in_cluster"]:
         # A user chooses the machine of a driver, but the scheduler chooses that of a task.
         may_have_moved = stored is None and connection.role != "driver"
         if may_have_moved and (found := remote_durable.find_elsewhere(directory, spec)):
             return found
-        remote_durable.record_machine(directory, spec)
-    return stored or spec, connection.node
+        if connection.welcome.get("is_ephemeral") and may_have_moved:
+            node, site = remote_durable.lasting_site(options, directory, site)
+            spec = DurableSpec(location_of(site.path), namespace, name, site.token)
+        elif connection.welcome.get("is_ephemeral"):
+            remote_durable.check_lasts(directory, site, has_state=stored is not None)
+        remote_durable.record_site(directory, spec, site)
+    return stored or spec, node
 
 
 def check_same_place(

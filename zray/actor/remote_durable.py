@@ -2,6 +2,8 @@
 
 The place of a remote driver's directory is recorded twice: in the GCS, for drivers on other
 machines, and in the driver's own directory of that name, for a cluster that has lost its tables.
+A relative name belongs to the member whose key the driver presents. Release 0.4 recorded no member,
+so such a directory goes to the first member that asks for it, and to every driver that has used it.
 
 A task or an actor means the directory on its own machine, unless another machine has the actor's
 state. The GCS records the machine of each actor, so that an absent machine is an error.
@@ -14,10 +16,13 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 from hashlib import blake2b
+from pathlib import Path
 from typing import Any
 
 from zray import errors
 from zray.client import global_state
+from zray.host import state_directory
+from zray.host.paths import from_portable, temporary_directories
 from zray.host.state_directory import machine_id
 from zray.journal import durable_directory, durable_site
 from zray.journal.durable_placement import (
@@ -29,7 +34,7 @@ from zray.journal.durable_placement import (
 )
 from zray.options.placement import group_strategy
 from zray.options.table import ActorOptions, TaskOptions
-from zray.protocol import messages
+from zray.protocol import messages, version
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.labels import parse_selector
 from zray.protocol.packing import packb
@@ -54,10 +59,16 @@ def locate(options: ActorOptions) -> ClusterDirectory:
     path = os.path.abspath(os.path.expanduser(name))
     marked = durable_site.read_site(path)
     own = None if marked else _own_site(name, path)
-    registered = _registered(name)
-    recorded = marked or registered
+    member = _member_of(name)
+    others = _member_records(name) if member else {}
+    registered = others.pop(member, None) if member else _registered(name)
+    foreign = {each.token for each in others.values()}
+    recorded = marked or registered or _unclaimed(name, foreign)
     nodes = _nodes_by_preference()
-    surveys, silent = _ask(nodes, _survey, name, [path, *([recorded.path] if recorded else [])])
+    known = {each.token for each in (own, recorded) if each}
+    paths = [path, *([recorded.path] if recorded else [])]
+    surveys, silent, namesakes = _survey_all(nodes, name, paths, known=known, foreign=foreign)
+    namesakes.update(others.values())
     has_state = own is not None and durable_directory.has_state(path)
     site = choose_site(
         name,
@@ -68,27 +79,116 @@ def locate(options: ActorOptions) -> ClusterDirectory:
         silent=silent,
     )
     suitable = [node for node in surveys if _may_host(nodes[node], options)]
-    suitable.sort(key=lambda node: surveys[node].python != PYTHON)
+    suitable.sort(key=lambda node: (_is_ephemeral(nodes[node]), surveys[node].python != PYTHON))
     if site is None:
-        node, site = _create_for(options, name, suitable)
+        node, site = _create_for(options, name, suitable, _create, *([member] if member else []))
     else:
         holders = [node for node in (*suitable, *surveys) if site in surveys[node].sites]
         node = holders[0]
     if own is None or (site.token, site.path) != (own.token, own.path):
-        if site != registered and not _register(name, site, registered):
+        has_state = surveys[node].sites.get(site, False)
+        if _is_ephemeral(nodes[node]):
+            check_lasts(name, site, has_state=has_state)
+        if site != registered and not _register(_record_name(name, member), site, registered):
             return locate(options)  # Another driver has just created it.
         if site != marked and (own or marked):
             durable_site.write_site(path, site)
-        if site != marked:
-            _announce(name, site, recorded, has_state=surveys[node].sites.get(site, False))
+        if site != marked or (site != registered and site.token in foreign):
+            _announce(name, site, recorded, namesakes, has_state=has_state)
     return ClusterDirectory.of(site, bytes.fromhex(node))
 
 
-def _announce(name: str, site: Site, recorded: Site | None, *, has_state: bool) -> None:
+def _unclaimed(name: str, foreign: set[str]) -> Site | None:
+    """Return the directory that release 0.4 has recorded, unless another member has taken it."""
+    site = _registered(name)
+    return None if site is None or site.token in foreign else site
+
+
+def _survey_all(
+    nodes: dict[str, dict[str, Any]],
+    name: str,
+    paths: list[str],
+    *,
+    known: set[str],
+    foreign: set[str],
+) -> tuple[dict[str, Survey], list[str], set[Site]]:
+    """Return this member's surveys by node, the silent nodes, and all users' sites with a state."""
+    if not (member := _member_of(name)):
+        return *_ask(nodes, _survey, name, paths), set()
+    replies, silent = _ask(nodes, _member_survey, name, paths, member)
+    surveys, used = {}, set[Site]()
+    for node, (survey, placed) in replies.items():
+        used.update(filter(survey.sites.get, survey.sites))
+        surveys[node] = survey.for_member(known=known, foreign=foreign, placed=placed)
+    return surveys, silent, used
+
+
+def _announce(
+    name: str, site: Site, recorded: Site | None, namesakes: set[Site], *, has_state: bool
+) -> None:
     """Tell the user about a directory that this driver's last run has not used."""
     action = "resumes the state" if has_state else "starts empty"
-    loss = "" if recorded in (None, site) else f", because the earlier {recorded} is gone"
-    _log.warning("zray: durable=%r %s in %s%s", name, action, site, loss)
+    note = "" if recorded in (None, site) else f", because the earlier {recorded} is gone"
+    if not has_state and (places := " or ".join(sorted(map(str, namesakes - {site})))):
+        note += f". If your state is in {places}, give durable= that absolute path"
+    _log.warning("zray: durable=%r %s in %s%s", name, action, site, note)
+
+
+def _member_of(name: str) -> str:
+    """Return the member that a directory belongs to, or "" if its path is the same for all."""
+    is_relative = not os.path.isabs(os.path.expanduser(name))
+    return global_state.runtime().job.member if is_relative and version.in_use() >= 6 else ""
+
+
+def is_member_directory(name: str) -> bool:
+    """Return whether this worker means a member's directory, because it lacks its driver's."""
+    runtime = global_state.runtime()
+    cwd = runtime.job.cwd
+    has_cwd = cwd and os.path.isdir(from_portable(cwd)) and not _has_working_dir()
+    return runtime.connection.role != "driver" and bool(_member_of(name)) and not has_cwd
+
+
+def prepare_here(name: str) -> tuple[str, Site]:
+    """Create the directory that a task or a local driver means. Return the node, and the site."""
+    if not is_member_directory(name):
+        return _create(os.path.abspath(os.path.expanduser(name)))
+    return _create(name, _member_of(name))
+
+
+def _lasts(site: Site) -> bool:
+    """Return whether a node that is not ephemeral has this directory too."""
+    spec = DurableSpec(location_of(site.path), "", "", site.token)
+    return any(
+        _ask({node: row}, durable_directory.is_visible, spec)[0].get(node)
+        for node, row in _nodes_by_preference().items()
+        if not _is_ephemeral(row)
+    )
+
+
+def check_lasts(name: str, site: Site, *, has_state: bool) -> None:
+    """Refuse a new state that only ephemeral nodes would have, and warn of an existing one."""
+    if _lasts(site):
+        return
+    reason = f"only ephemeral nodes have {site}"
+    if not has_state:
+        raise errors.DurabilityError(
+            f"durable={name!r} cannot be used: {reason}. Run the actor on a node without"
+            ' --ephemeral, mount the directory on one, or use durable=True and survives="node"',
+            reason=reason,
+        )
+    _log.warning("zray: %s: move that directory to a node without --ephemeral", reason)
+
+
+def lasting_site(options: ActorOptions, name: str, here: Site) -> tuple[bytes, Site]:
+    """Return the place for a new state, for a task that runs on an ephemeral node."""
+    node, site = global_state.runtime().connection.node.hex(), here
+    if not _lasts(here):
+        if version.in_use() >= 6:
+            nodes = _nodes_by_preference()
+            suitable = [each for each, row in nodes.items() if _may_host(row, options)]
+            node, site = _create_for(options, name, suitable, prepare_here)
+        check_lasts(name, site, has_state=False)
+    return bytes.fromhex(node), site
 
 
 def with_stored_namespace(spec: DurableSpec) -> DurableSpec:
@@ -108,34 +208,40 @@ def find_elsewhere(name: str, spec: DurableSpec) -> tuple[DurableSpec, bytes] | 
     runtime, nodes = global_state.runtime(), _nodes_by_preference()
     machines = {node: (row["NodeName"], row["NodeManagerAddress"]) for node, row in nodes.items()}
     own = machines.get(runtime.connection.node.hex())
-    others = {node: row for node, row in nodes.items() if machines[node] != own}
-    surveys, silent = _ask(others, _survey, name, [spec.directory], spec)
-    data = runtime.rpc.request(messages.Kv("get", [_ACTORS_NAMESPACE, _actor_key(name, spec)]))
-    recorded = None if data is None else durable_site.unpack_site(data, "the GCS")
+    member, paths = _member_of(name), [spec.directory]
+    recorded = _read_record(_ACTORS_NAMESPACE, _actor_key(name, spec, member))
+    if not is_member_directory(name):
+        nodes = {node: row for node, row in nodes.items() if machines[node] != own}
+    elif recorded:
+        paths.append(recorded.path)  # The node that has created it may have another --dir.
+    if member:
+        recorded = recorded or _read_record(_ACTORS_NAMESPACE, _actor_key(name, spec, ""))
+        replies, silent = _ask(nodes, _member_survey, name, paths, member, spec)
+        surveys = {node: survey for node, (survey, _placed) in replies.items()}
+    else:
+        surveys, silent = _ask(nodes, _survey, name, paths, spec)
     here = _site(spec.directory, spec.token)
     site = choose_actor_site(name, [*surveys.values()], own=here, recorded=recorded, silent=silent)
     if site is None:
         for each in silent:
             _log.warning("zray: actor %r starts empty, without an answer of %s", spec.name, each)
         return None
-    _record_site(name, spec, site)
+    record_site(name, spec, site)
     node = next(node for node in surveys if site in surveys[node].sites)
     moved = spec._replace(location=location_of(site.path), token=site.token)
     return with_stored_namespace(moved), bytes.fromhex(node)
 
 
-def record_machine(name: str, spec: DurableSpec) -> None:
-    """Record in the GCS that this machine has an actor's state in the directory `name`."""
-    _record_site(name, spec, _site(spec.directory, spec.token))
-
-
-def _record_site(name: str, spec: DurableSpec, site: Site) -> None:
-    entry = [_ACTORS_NAMESPACE, _actor_key(name, spec), durable_site.pack_site(site), True]
+def record_site(name: str, spec: DurableSpec, site: Site) -> None:
+    """Record in the GCS which machine has an actor's state in the directory `name`."""
+    key = _actor_key(name, spec, _member_of(name))
+    entry = [_ACTORS_NAMESPACE, key, durable_site.pack_site(site), True]
     global_state.runtime().rpc.request(messages.Kv("put", entry))
 
 
-def _actor_key(name: str, spec: DurableSpec) -> bytes:
-    fields = [os.fsencode(os.path.normpath(name)), spec.stable_namespace or "default", spec.name]
+def _actor_key(name: str, spec: DurableSpec, member: str) -> bytes:
+    name = _record_name(os.path.normpath(name), member)
+    fields = [os.fsencode(name), spec.stable_namespace or "default", spec.name]
     return blake2b(packb(fields), digest_size=16).digest()
 
 
@@ -166,10 +272,14 @@ def _nodes_by_preference() -> dict[str, dict[str, Any]]:
 
     def rank(row: dict[str, Any]) -> tuple[bool, bool, str]:
         is_head = "node:__internal_head__" in row["Resources"]
-        return EPHEMERAL_LABEL in row["Labels"], not is_head, row["NodeID"]
+        return _is_ephemeral(row), not is_head, row["NodeID"]
 
     rows = global_state.runtime().rpc.request(messages.Inspect("nodes", {}))
     return {row["NodeID"]: row for row in sorted(rows, key=rank) if row["State"] == "ALIVE"}
+
+
+def _is_ephemeral(row: dict[str, Any]) -> bool:
+    return EPHEMERAL_LABEL in row["Labels"]
 
 
 def _may_host(row: dict[str, Any], options: ActorOptions) -> bool:
@@ -182,7 +292,9 @@ def _may_host(row: dict[str, Any], options: ActorOptions) -> bool:
     )
 
 
-def _create_for(options: ActorOptions, name: str, suitable: list[str]) -> tuple[str, Site]:
+def _create_for(
+    options: ActorOptions, name: str, suitable: list[str], create: Callable[..., Any], *args: str
+) -> tuple[str, Site]:
     strategy = options.scheduling_strategy
     if options.placement_group not in (None, "default"):
         index = options.placement_group_bundle_index
@@ -194,12 +306,27 @@ def _create_for(options: ActorOptions, name: str, suitable: list[str]) -> tuple[
                 " and labels that the actor asks for: add such a node first"
             )
         strategy = _on(suitable[0])
-    created: tuple[str, Site] = _submit(strategy, _create, name).result()
+    created: tuple[str, Site] = _submit(strategy, create, name, *args).result()
     return created
 
 
+def _record_name(name: str, member: str) -> str:
+    return f"{name}\0{member}" if member else name
+
+
+def _member_records(name: str) -> dict[str, Site]:
+    """Return the directory that each member has under a relative name."""
+    listing = messages.Kv("keys", [_NAMESPACE, os.fsencode(f"{name}\0")])
+    keys = map(os.fsdecode, global_state.runtime().rpc.request(listing))
+    return {key.rpartition("\0")[2]: site for key in keys if (site := _registered(key))}
+
+
 def _registered(name: str) -> Site | None:
-    data = global_state.runtime().rpc.request(messages.Kv("get", [_NAMESPACE, os.fsencode(name)]))
+    return _read_record(_NAMESPACE, os.fsencode(name))
+
+
+def _read_record(namespace: str, key: bytes) -> Site | None:
+    data = global_state.runtime().rpc.request(messages.Kv("get", [namespace, key]))
     return None if data is None else durable_site.unpack_site(data, "the GCS")
 
 
@@ -245,6 +372,24 @@ def _path_here(name: str) -> str:
     return os.path.normpath(os.path.join(os.path.expanduser("~"), os.path.expanduser(name)))
 
 
+def _member_paths(name: str, member: str) -> list[str]:
+    """Return the places of a member's directory on this node, the most lasting one first."""
+    welcome = global_state.runtime().connection.welcome
+    roots = [directory := welcome["directory"], state_directory.user_directory()]
+    temporary = [*temporary_directories(), *filter(None, [os.environ.get("ZRAY_TMPDIR")])]
+    if welcome["is_ephemeral"]:
+        roots = [roots[1], f"{directory}-state"]  # The node deletes its own directory.
+    elif any(map(Path(directory).is_relative_to, temporary)):
+        roots.reverse()  # A reboot or the end of a Slurm job deletes the node's directory.
+    # An escaped ".." cannot lead into another member's directory.
+    parts = ["%2E%2E" if each == ".." else each for each in Path(os.path.normpath(name)).parts]
+    return [os.path.join(root, "durable", member, *parts) for root in roots]
+
+
+def _has_working_dir() -> bool:
+    return "working_dir" in parts_of(global_state.runtime().job.env_vars)
+
+
 def _state_if_visible(spec: DurableSpec) -> DurableSpec | None:
     return durable_directory.find_state(spec) if durable_directory.is_visible(spec) else None
 
@@ -260,7 +405,7 @@ def _has_state(path: str, token: str, actor: DurableSpec | None) -> bool:
 
 def _survey(name: str, paths: list[str], actor: DurableSpec | None = None) -> Survey:
     # Release 0.2 resolved the directory of a detached actor in the worker's current directory.
-    has_copy = "working_dir" in parts_of(global_state.runtime().job.env_vars)
+    has_copy = _has_working_dir()
     sites = {
         _site(path, token): _has_state(path, token, actor)
         for path in (*paths, _path_here(name), *([] if has_copy else [os.path.abspath(name)]))
@@ -269,6 +414,19 @@ def _survey(name: str, paths: list[str], actor: DurableSpec | None = None) -> Su
     return Survey(os.uname().nodename, machine_id(), PYTHON, sites)
 
 
-def _create(name: str) -> tuple[str, Site]:
-    spec = durable_directory.prepare(_path_here(name), "", "")
+def _member_survey(
+    name: str, paths: list[str], member: str, actor: DurableSpec | None = None
+) -> tuple[Survey, list[str]]:
+    """Return a survey with the member's directories, and the paths that zray itself chooses."""
+    placed = _member_paths(name, member)
+    return _survey(name, [*paths, *placed], actor), [*placed, _path_here(name)]
+
+
+def _can_create(path: str) -> bool:
+    return os.access(next(filter(os.path.exists, (Path(path), *Path(path).parents))), os.W_OK)
+
+
+def _create(name: str, member: str = "") -> tuple[str, Site]:
+    paths = _member_paths(name, member) if member else [_path_here(name)]
+    spec = durable_directory.prepare(next(filter(_can_create, paths), paths[0]), "", "")
     return global_state.runtime().connection.node.hex(), _site(spec.directory, spec.token)

@@ -217,6 +217,7 @@ def connect(
     )
     sys_path.record_initial()
     core_worker.job.namespace = namespace
+    core_worker.job.member = core_worker.connection.welcome.get("member", "")
     core_worker.job.env_vars = env_vars or {}
     core_worker.error_log.is_enabled = errors_to_driver
     if not has_thread:
@@ -507,6 +508,10 @@ def _init(
     set_runtime(core_worker)
     if job_env.keys() - {"env_vars"}:
         _upload_runtime_env(core_worker, job_env)
+    if not is_embedded:
+        from zray.launch.package_check import warn_of_other_versions
+
+        warn_of_other_versions(core_worker, job_env)
     atexit.register(_at_exit if has_thread else _hand_over_at_exit)
     if (processes := sys.modules.get("multiprocessing")) and processes.parent_process():
         from multiprocessing.util import Finalize

@@ -16,6 +16,10 @@ class JobState:
 
     def __init__(self) -> None:
         self.namespace = ""
+        self.member = ""
+        """The member whose key the job's driver presents, if that is a remote driver."""
+        self.cwd: str | None = None
+        """In a worker, the driver's working directory as to_portable() writes it."""
         self.env_vars: dict[str, str] = {}
         """The runtime_env that submitted tasks and actors inherit, as environment variables."""
         self.script_modules: Sequence[Any] | None = None

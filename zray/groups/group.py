@@ -362,7 +362,12 @@ def _member_class(cls: ActorClass) -> ActorClass:
     # its state has to outlive the coordinator's node.
     outlives_node = options.durable is True or options.survives == "node"
     durable = options.durable
+    if type(durable) is str:
+        from zray.actor.remote_durable import is_member_directory  # Few groups need it.
+
+        if not is_member_directory(durable):
+            durable = os.path.abspath(os.path.expanduser(durable))
     return cls.options(
         lifetime=options.lifetime if outlives_node else None,
-        durable=os.path.abspath(os.path.expanduser(durable)) if type(durable) is str else durable,
+        durable=durable,
     )

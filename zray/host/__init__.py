@@ -14,6 +14,7 @@ node_directory.py     The ownership, lock and stale files of a node's directory.
 node_port.py          Remembers a node's port across restarts.
 node_release.py       Detects a running node of an incompatible release.
 operating_system.py   Explains on other systems that zray needs Linux.
+packages.py           Lists the versions of the installed packages.
 paths.py              Names that are not UTF-8, the limit of socket paths, the place of journals.
 requirements.py       Rewrites pip requirements so that they mean the same on every node.
 accelerators.py       Detects a node's devices by the vendor table.

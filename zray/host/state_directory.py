@@ -26,15 +26,20 @@ def is_default(directory: str) -> bool:
     return re.fullmatch(pattern, directory) is not None
 
 
-def state_path(directory: str) -> str:
-    """Return the state directory of a node in a default directory."""
+def user_directory() -> str:
+    """Return the parent of this user's state directories."""
     base = os.environ.get("XDG_STATE_HOME", "")
     if not os.path.isabs(base):
         base = os.path.expanduser("~/.local/state")
+    return os.path.join(os.path.abspath(base), "zray")
+
+
+def state_path(directory: str) -> str:
+    """Return the state directory of a node in a default directory."""
     # Machines may share a home directory. TMPDIR is left out, because it may vary by login.
     scope = os.fsencode(f"{machine_id()}\0{os.environ.get('ZRAY_TMPDIR', '')}")
     digest = hashlib.blake2b(scope, digest_size=6).hexdigest()
-    return os.path.join(os.path.abspath(base), "zray", f"{os.path.basename(directory)}-{digest}")
+    return os.path.join(user_directory(), f"{os.path.basename(directory)}-{digest}")
 
 
 def machine_id() -> str:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import hashlib
+import logging
 import os
 import re
 import shlex
@@ -267,7 +268,14 @@ def _check_private(directory: str) -> None:
     status = os.stat(directory)
     if not stat.S_ISDIR(status.st_mode):
         raise NotADirectoryError(f"{directory} is not a directory")
-    if status.st_uid not in (os.getuid(), 0) or status.st_mode & 0o022:
+    # Kubernetes gives each directory of a volume these two bits on every mount (fsGroup).
+    is_mounted = status.st_mode & (stat.S_ISGID | 0o022) == stat.S_ISGID | stat.S_IWGRP
+    if is_mounted and status.st_uid == os.getuid() and is_used(directory):
+        os.chmod(directory, 0o700)
+        logging.getLogger("zray").warning(
+            "zray: %s was open to group %d, and is now private again", directory, status.st_gid
+        )
+    elif status.st_uid not in (os.getuid(), 0) or status.st_mode & 0o022:
         raise errors.DurabilityError(
             f"other users can write to {directory}, and could make the actor run their code: run"
             f" `chmod 700 {directory}`, or choose a directory of your own"

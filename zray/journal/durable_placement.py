@@ -7,7 +7,7 @@ This module does no I/O. zray/actor/remote_durable.py asks the nodes, and keeps 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 from zray.errors import DurabilityError
@@ -36,6 +36,23 @@ class Survey(NamedTuple):
     python: str
     sites: Mapping[Site, bool]
     """Whether each directory holds the state of any actor, or of the one that was asked for."""
+
+    def for_member(
+        self, *, known: Container[str], foreign: Container[str], placed: Container[str]
+    ) -> Survey:
+        """Return the survey without the directories of other users.
+
+        Args:
+            known: the tokens that the member's own records have.
+            foreign: the tokens that the records of other members have.
+            placed: the paths at which this release or an earlier one puts the member's directory.
+        """
+        sites = {
+            site: has_state
+            for site, has_state in self.sites.items()
+            if site.token in known or (site.path in placed and site.token not in foreign)
+        }
+        return self._replace(sites=sites)
 
 
 class ClusterDirectory(str):
@@ -81,8 +98,8 @@ def choose_site(
     if own_has_state:
         raise _error(
             name,
-            f"its state is in {own}, which no node can see. Move that directory to a node (a"
-            " relative path starts in the home directory there), or choose another directory",
+            f"its state is in {own}, which no node can see. Move that directory to the same path"
+            " on a node, or choose another directory",
         )
     if recorded is not None and not any(map(recorded.is_on, surveys)):
         raise _error(

@@ -8,5 +8,6 @@ Nodes and workers do not import this package.
     discovery.py     Decides whether a driver connects to a running node or starts its own.
     node_address.py  Resolves an address to a node's directory or to a cluster.
     nodes.py         Starts a node process and waits until it is ready.
+    package_check.py Warns of packages that have another major version on a node.
     preflight.py     Checks that the calling process can run zray.
 """

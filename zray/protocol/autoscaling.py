@@ -19,6 +19,8 @@ LAUNCH_LABEL = "zray.io/launch"
 """The label with the name under which the provider has started a node."""
 EPHEMERAL_LABEL = "zray.io/ephemeral"
 """The label of a node that was started with --ephemeral."""
+LASTING = {EPHEMERAL_LABEL: "!exists()"}
+"""The label selector of the other nodes, which keep their files."""
 LONG_TASK_S = 30.0
 """A task that has run this long keeps its node, because a drain might wait for hours."""
 
