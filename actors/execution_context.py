@@ -35,6 +35,8 @@ from .work_queue import WorkQueue
 
 RESULT_DELAY_S = RESULT_DELAY_US / 1e6
 """The time for which a result waits to be batched with others."""
+_JOURNALED_UNREAD_BYTES = knobs.tunes(4 << 20)
+"""Replaces DIRECT_BACKLOG_BYTES_MAX beside a journal, whose checkpoints repeat unread replies."""
 CallForm = Callable[[MethodField], tuple[MethodField, tuple[Any, ...]]]
 """Returns the method field and the leading arguments with which a call to a key is sent."""
 
@@ -107,6 +109,8 @@ class ExecutionContext(ABC):
         """The process is shared: it outlives each of its actors."""
         self.journaled: Journaled | None = None
         """The current actor, if it has a journal."""
+        self.has_journal = False
+        """Whether any actor of this process has opened a journal."""
         self.load_error: BaseException | None = None
         """The last error that another node may not have. User code can raise the same types."""
         self.watch_tasks: Callable[[asyncio.AbstractEventLoop], None] = lambda _loop: None
@@ -128,11 +132,16 @@ class ExecutionContext(ABC):
 
     @property
     def is_congested(self) -> bool:
-        """Whether so many results are unread that no new work may start (backpressure)."""
+        """Whether so many results are unread that no new task may start (backpressure)."""
         if self.runtime.connection.transport.backlog_bytes <= DIRECT_BACKLOG_BYTES_MAX:
             return False
         knobs.reached("DIRECT_BACKLOG_BYTES_MAX")
         return True
+
+    @property
+    def unread_bytes_max(self) -> int:
+        """The size of the unread results at which actors park the calls of slow callers."""
+        return _JOURNALED_UNREAD_BYTES if self.has_journal else DIRECT_BACKLOG_BYTES_MAX
 
     @property
     def has_sent_all(self) -> bool:

@@ -764,8 +764,7 @@ class Node:
         self.handovers.close()
         all_ended = self.workers.close()
         self.handshakes.close()
-        if self.log_forwarder.unsent:
-            self.log_forwarder.flush()
+        self.log_forwarder.close()
         if self.output_log is not None:
             self.output_log.close()
         self.driver_exits.close()

@@ -159,11 +159,7 @@ class Service(ExecutionContext, Worker):
         """
         self.main_thread = threading.get_ident()  # The program may use another thread each time.
         self.slice_end = until
-        items, unread, span = (
-            self.queue.items,
-            self.runtime.connection.transport.unsent_bytes,
-            self.events.span,
-        )
+        items, span = self.queue.items, self.events.span
         if self._events and next(self._events[0], _EXHAUSTED) is _EXHAUSTED:
             self._events.popleft()
         while self._argument_waiter.ready and time.monotonic() < until:
@@ -172,7 +168,7 @@ class Service(ExecutionContext, Worker):
             call, refs = self._argument_waiter.take()
             self._perform(self._dispatcher.deliver([call], with_following=False))
             self.runtime.garbage.extend(refs)
-        while items and not (unread and self.is_congested):
+        while items:
             self._perform(items.popleft())
             if self._raised is not None or time.monotonic() >= until:
                 break
@@ -187,7 +183,7 @@ class Service(ExecutionContext, Worker):
             self._raise()
         if self.generators.ready or self._argument_waiter.ready or self._events:
             return True
-        return bool(items) and not self.is_congested
+        return bool(items)
 
     def _perform(self, item: Any) -> None:
         actors = self.actors
@@ -332,7 +328,8 @@ class Service(ExecutionContext, Worker):
             return  # A death notice must not overtake a reply.
         for actor in self._retiring & self.actors.instances.keys():
             instance = self.actors.instances[actor]
-            if not self._running_calls(instance) and actor not in self._argument_waiter.queues:
+            is_waiting = instance.mailbox.parked or actor in self._argument_waiter.queues
+            if not (self._running_calls(instance) or is_waiting):
                 self._stop_serving(instance)
 
     def _running_calls(self, instance: Instance) -> int:

@@ -72,7 +72,7 @@ class Pauses:
 
     def resume(self) -> None:
         for key in self._queue.keys.values():
-            if key.turn is None and (key.local or key.mailbox.inbox):
+            if key.turn is None and key.is_busy:
                 self._queue.make_ready(key)
         self._queue.run_soon()
 

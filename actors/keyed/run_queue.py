@@ -72,11 +72,11 @@ class RunQueue:
         mailbox = key.mailbox
         with self._instance.lock:
             mailbox.default.running.clear()
-            if not mailbox.inbox and mailbox is not self.no_mailbox:
+            if not (mailbox.inbox or mailbox.parked) and mailbox is not self.no_mailbox:
                 mailbox.forget_all()  # The shard's own mailbox recognizes duplicates.
                 self.spare_mailboxes.append(mailbox)
                 key.mailbox = self.no_mailbox
-        if key.local or mailbox.inbox:
+        if key.local or mailbox.inbox or mailbox.parked:
             self.make_ready(key)
             return
         if self.urgent:

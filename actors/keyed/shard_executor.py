@@ -73,7 +73,6 @@ _SERIAL = {"": 1}
 _SLICE_S = 0.01
 _STARTING_MAX = knobs.waits(128, tiny=1)
 """The number of async turns that start before the event loop gets to run them."""
-_CONGESTED_S = 0.01
 _IDLE_S = 0.05
 _NO_RESTART = pickle.dumps((True,), 5)
 """The arguments of the call that zray.kill(key, no_restart=True) makes."""
@@ -211,7 +210,7 @@ class ShardExecutor:
 
         def creates(key: ActiveKey) -> bool:
             running = () if key.turn is None else (key.turn.call,)
-            calls = chain(running, (each.call for each in key.local), key.mailbox.inbox)
+            calls = chain(running, (each.call for each in key.local), key.mailbox.waiting())
             return any(IF_EXISTS not in each.target.options for each in calls)
 
         keys = self.activations.keys.values()
@@ -313,9 +312,10 @@ class ShardExecutor:
         """Route calls and start turns for one time slice, and commit when nothing is left."""
         context, mailbox, end = self.context, self.instance.mailbox, _now() + _SLICE_S
         fibers, is_idle = self.fibers, False
-        if context.is_congested:
-            self.hub.at(_now() + _CONGESTED_S, self._run)
-            return
+        if context.runtime.connection.transport.unsent_bytes:
+            self.dispatcher.slow_callers.update()
+        with self.instance.lock:
+            mailbox.park(in_inbox=True)
         self.queue.is_running = True
         while not (is_idle or mailbox.is_closed):
             if (now := _now()) > end or fibers.starting >= _STARTING_MAX:
@@ -423,7 +423,7 @@ class ShardExecutor:
                 if key.mailbox is self.queue.no_mailbox:
                     spares = self.queue.spare_mailboxes
                     key.mailbox = spares.pop() if spares else self._new_mailbox()
-                key.mailbox.inbox.append(call)
+                key.mailbox.put([call])
                 self.queue.ready[key] = None
                 if target.is_awaited or self.queue.interleaving.waits:
                     self.queue.mark_if_awaited(key, call)
@@ -472,6 +472,9 @@ class ShardExecutor:
         mailbox, pauses = key.mailbox, self.pauses
         if key.turn is not None:
             return
+        if mailbox.parked:
+            with self.instance.lock:
+                mailbox.park(in_inbox=True)
         if not (key.local or mailbox.inbox):
             self.queue.urgent.pop(key, None)
             return

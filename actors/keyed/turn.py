@@ -134,7 +134,7 @@ class ActiveKey:
 
     @property
     def is_busy(self) -> bool:
-        return bool(self.turn or self.local or self.mailbox.inbox)
+        return bool(self.turn or self.local or self.mailbox.inbox or self.mailbox.parked)
 
 
 class Effects:

@@ -31,6 +31,7 @@ from .call_executor import CallExecutor
 from .incarnations import Incarnations
 from .instance import Instance
 from .mailbox import BatchTimer, Callers, Group, Reason, Skip
+from .slow_callers import SlowCallers
 
 _now = time.monotonic
 _UNFINISHED_RECHECK_S = 1.0
@@ -57,6 +58,7 @@ class Dispatcher:
         self._reply_cache = context.outbound.reply_cache
         connection = context.runtime.connection
         self.callers = Callers(connection.node, self._reply_cache.running, connection.process)
+        self.slow_callers = SlowCallers(context, self.callers, self._resume_all)
         context.streams.blocked_since = self._blocked_since
         self._unfinished_kept: deque[tuple[Instance, ActorCall]] = deque()
         """The duplicates from a keeper whose originals wait or run in a concurrent actor."""
@@ -119,6 +121,10 @@ class Dispatcher:
             if timer is not None:
                 self._items.append(partial(self._read_for_batch, instance, timer))
 
+    def _resume_all(self) -> None:
+        for instance in list(self._incarnations.current.values()):
+            instance.executor.resume(instance)
+
     # -- Serial actors ---------------------------------------------------------------------------
 
     def _run_serial(self, instance: Instance, span: CoalescedSpan | None) -> None:
@@ -128,6 +134,8 @@ class Dispatcher:
         is_main, outer = thread == context.main_thread, current_task.main
         started, has_slice, has_more = self._started_calls.numbers, False, False
         recovery = instance.recovery
+        if self._transport.unsent_bytes:
+            self.slow_callers.update()
         try:
             try:
                 lock.acquire()
@@ -180,7 +188,7 @@ class Dispatcher:
                 current_task.main = outer
             else:
                 current_task.local.set(None)
-        if has_more:
+        if has_more or (mailbox.parked and mailbox.behind is not self.callers.behind):
             self._resume(instance)
         elif mailbox.is_closed or (mailbox.is_draining and mailbox.is_drained):
             self.on_stopped(instance)
@@ -218,6 +226,8 @@ class Dispatcher:
     ) -> ActorCall | None:
         """Finish a call of the group, if one is given, and start the next one if there is one."""
         mailbox = instance.mailbox
+        if self._transport.unsent_bytes:
+            self.slow_callers.update()
         while True:
             with instance.lock:
                 if finished is not None and group is not None:

@@ -31,7 +31,6 @@ from .dispatcher import Dispatcher
 from .instance import Instance, Method
 from .mailbox import Group
 
-_BACKPRESSURE_POLL_S = 0.01
 _IDLE_S = 0.05
 """The interval between evictions of pinned arguments."""
 _READ_MAX = knobs.tunes(256, tiny=1)
@@ -73,9 +72,6 @@ class EventLoop:
         self._kicked = False
         self._flushing = False
         self._eviction_scheduled = False
-        self._postponed = False
-        self._stalled: dict[Group, Instance] = {}
-        """Groups whose next call is delayed by backpressure from callers."""
         self._tasks: dict[ActorCall, asyncio.Task[None]] = {}
         self._hooks: set[concurrent.futures.Future[None]] = set()
         """Running calls and hooks: the loop itself keeps only weak references to its tasks."""
@@ -135,28 +131,12 @@ class EventLoop:
         if not context.runtime.receiver.read_pending(_READ_MAX):
             self.kick()
         items = context.queue.items
-        while items and context.exiting is None and not context.is_congested:
+        while items and context.exiting is None:
             self._perform(items.popleft())
-        if items and context.is_congested:
-            self._postpone()
         if context.exiting is not None and self._is_serving:
             self.loop.stop()
         elif context.outbound.unsent or context.runtime.session.outbox:
             self.flush_soon()
-
-    def _postpone(self) -> None:
-        """Schedule a check of whether the backpressure from callers has ended."""
-        if not self._postponed:
-            self._postponed = True
-            self.loop.call_later(_BACKPRESSURE_POLL_S, self._resume_stalled)
-
-    def _resume_stalled(self) -> None:
-        self._postponed = False
-        stalled, self._stalled = self._stalled, {}
-        for group, instance in stalled.items():
-            self._start_calls(instance, group)
-        if self.in_main_thread:
-            self._pump()
 
     # -- in a thread of its own --------------------------------------------------------------------
 
@@ -284,10 +264,9 @@ class EventLoop:
     def _start_calls(
         self, instance: Instance, group: Group, finished: ActorCall | None = None
     ) -> None:
-        """Start calls until the mailbox has none for this group, or callers are too far behind."""
+        """Start calls until the mailbox has none for this group, or the worker exits."""
         context, take = self._context, self._dispatcher.take
-        unread = context.runtime.connection.transport.unsent_bytes
-        while context.exiting is None and not (unread and context.is_congested):
+        while context.exiting is None:
             call, finished = take(instance, group, finished), None
             if call is None:
                 break
@@ -305,8 +284,6 @@ class EventLoop:
                 finished = call
         else:
             self._dispatcher.pause(instance, group, finished)
-            self._stalled[group] = instance
-            self._postpone()
         if context.exiting is not None and self._is_serving:
             self.loop.stop()
         elif not self._flushing and (context.outbound.unsent or context.values.pinned):

@@ -18,6 +18,8 @@ A call passes three stages::
   unfinished, because that call may be waiting for them.
 - Holds. During a planned stop, only the calls that the Hold admits may start. They overtake the
   other calls of a concurrent actor. A serial actor first runs the calls ahead of them.
+- Backpressure. The calls of a caller that is behind with its results are *parked*: a serial actor's
+  before their admission, and a concurrent actor's in their group. They return in their order.
 
 The mailbox has no thread, loop, lock or clock. Its I/O layer is dispatcher.py.
 """
@@ -27,6 +29,7 @@ from __future__ import annotations
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from enum import Enum, auto
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 from zray.protocol import knobs
@@ -48,6 +51,7 @@ _STAMPS_MAX = knobs.raises(100_000, tiny=1)
 """Beyond this many keys, a subscriber with conflate=True forgets those that have had no value for
 five minutes. If another publisher's value arrives that may be older than a forgotten one, it fails
 with DeadlineExceededError, and its publisher counts it as dropped."""
+_NOBODY = frozenset[bytes]()
 _LATE_MIN = 64
 """The number of late calls that are remembered before old ones are pruned."""
 
@@ -148,6 +152,8 @@ class Callers:
         self.node, self.unanswered = node, unanswered
         self.process = process
         self.hold: Hold | None = None
+        self.behind = _NOBODY
+        """The callers that do not read their results (slow_callers.py)."""
         self.early_cancels: OrderedDict[CallId, float] = OrderedDict()
         """The arrival times of the cancellations that may have overtaken their calls or tasks."""
         self.stamps: defaultdict[bytes, Stamps] = defaultdict(Stamps)
@@ -170,12 +176,13 @@ class Callers:
 class Group:
     """A concurrency group: calls of one actor that may run concurrently, up to a limit."""
 
-    __slots__ = ("limit", "name", "running", "started_at", "waiting")
+    __slots__ = ("limit", "name", "parked", "running", "started_at", "waiting")
 
     def __init__(self, name: str, limit: int) -> None:
         self.name, self.limit = name, limit
         self.waiting: OrderedDict[ActorCall, None] = OrderedDict()
         """A FIFO queue. An empty deque would take five times the memory."""
+        self.parked: list[ActorCall] = []
         self.running: dict[ActorCall, Sequence[ActorCall]] = {}
         """The running calls. A batch maps to the members with which it has started."""
         self.started_at = 0.0
@@ -228,7 +235,7 @@ class Mailbox:
     __slots__ = (
         *("_admitted", "_batch_len", "_callers", "_due_len", "_late", "default", "groups", "inbox"),
         *("is_closed", "is_draining", "is_repeat", "is_serial", "last_numbers", "policy_of"),
-        *("barrier", "barrier_method", "timer"),
+        *("barrier", "barrier_method", "behind", "parked", "_parks_inbox", "timer"),
     )
 
     def __init__(self, callers: Callers, limits: Mapping[str, int], *, is_serial: bool) -> None:
@@ -240,6 +247,10 @@ class Mailbox:
         self.is_repeat: Callable[[ActorCall, set[Any]], bool] | None = None
         """Set if the actor has a journal: Deduplicator.is_repeat()."""
         self.inbox: deque[ActorCall] = deque()
+        self.parked: list[ActorCall] = []
+        self._parks_inbox = False
+        self.behind = _NOBODY
+        """Callers.behind at the last park()."""
         self.last_numbers: dict[bytes, int] = {}
         """Each caller's highest admitted call number. Lower ones are duplicates, unless late."""
         self._late: dict[bytes, LateCalls] = {}
@@ -261,8 +272,30 @@ class Mailbox:
     def put(self, calls: Delivery) -> None:
         if self.barrier is not None:
             self._put_behind(self.barrier, calls)
+        elif self._parks_inbox and calls[0].client in self.behind and not self.is_closed:
+            self.parked += calls
         elif not self.is_closed:
             self.inbox += calls
+
+    def park(self, *, in_inbox: bool) -> None:
+        """Park the calls of the callers that have fallen behind, and release those of the others.
+
+        Args:
+            in_inbox: whether the calls wait in the inbox, and not in their groups.
+        """
+        if self.behind is self._callers.behind:
+            return
+        self.behind = behind = self._callers.behind
+        self._parks_inbox = in_inbox and bool(behind)
+        if in_inbox:
+            ready, self.parked = _partition([*self.inbox, *self.parked], behind)
+            self.inbox.clear()  # A journal shares this deque.
+            self.inbox += ready
+            self._batch_len = self._due_len = 0
+            return
+        for group in self.groups.values():
+            ready, group.parked = _partition([*group.waiting, *group.parked], behind)
+            group.waiting = OrderedDict.fromkeys(ready)
 
     def take(self, group: Group | None, now: float) -> ActorCall | Skip | None:
         """Start the next call of a group, or return a call to skip, or None if there is neither.
@@ -271,6 +304,8 @@ class Mailbox:
         mailbox only admits calls.
         """
         callers = self._callers
+        if self.behind is not callers.behind:
+            self.park(in_inbox=self.is_serial)
         while True:
             has_room = group is not None and len(group.running) < group.limit
             if (hold := callers.hold) is not None and has_room:
@@ -287,7 +322,7 @@ class Mailbox:
                 if not self._is_due(policy, now):
                     return None
                 if batch := self._admit_batch(policy, now):
-                    target.waiting[batch] = None
+                    self._enqueue(target, batch)
                     continue
             call = self.inbox.popleft()
             if not self.admit(call):
@@ -299,11 +334,22 @@ class Mailbox:
                 if call.method == self.barrier_method:
                     return self._raise_barrier(call)
                 self._admitted[call.client, call.number] = call
-            if has_room and target is group:
+            if has_room and target is group and (self.is_serial or call.client not in self.behind):
                 target.running[call] = ()
                 target.started_at = now
                 return call
-            target.waiting[call] = None
+            self._enqueue(target, call)
+
+    def _enqueue(self, group: Group, call: ActorCall) -> None:
+        if self.behind and not self.is_serial:
+            clients = {each.client for each in members_of(call)}
+            if clients <= self.behind:
+                group.parked.append(call)
+                return
+            if clients & self.behind:  # A mixed batch must not overtake its callers' calls.
+                group.waiting.update(dict.fromkeys(group.parked))
+                group.parked = []
+        group.waiting[call] = None
 
     def finish(self, group: Group, call: ActorCall) -> None:
         """Free the slot of a call that take() has started."""
@@ -319,6 +365,8 @@ class Mailbox:
         """
         running, inbox, callers = self.default.running, self.inbox, self._callers
         running.clear()
+        if self.behind is not callers.behind:
+            self.park(in_inbox=True)
         if inbox and self.policy_of is None and callers.hold is None:
             call = inbox[0]
             client, number = call.client, call.number
@@ -376,31 +424,37 @@ class Mailbox:
         self.is_closed, self.timer = True, None
         self.barrier = None
         self.inbox = deque()  # A journal may be reading the old one.
+        self.parked = []
         self._batch_len = self._due_len = 0
         self.policy_of = self.is_repeat = None  # They refer to the actor.
         for group in self.groups.values():
-            for call in group.waiting:
+            for call in (*group.waiting, *group.parked):
                 for each in members_of(call):
                     self._admitted.pop((each.client, each.number), None)
             group.waiting.clear()
+            group.parked = []
 
     # -- Queries ---------------------------------------------------------------------------------
 
     @property
     def admitted_count(self) -> int:
-        return sum(len(group.waiting) + len(group.running) for group in self.groups.values())
+        groups = self.groups.values()
+        return sum(len(each.waiting) + len(each.parked) + len(each.running) for each in groups)
 
     @property
     def is_drained(self) -> bool:
-        return self.is_draining and not (self.inbox or self.barrier or self.admitted_count)
+        return self.is_draining and not (
+            self.inbox or self.parked or self.barrier or self.admitted_count
+        )
 
     def is_filling(self, first: ActorCall) -> bool:
         """Return whether the batch that starts with this call is waiting for more calls."""
         return self._batch_len > 0 and self.inbox[0] is first
 
     def waiting(self) -> list[ActorCall]:
-        calls = [call for group in self.groups.values() for call in group.waiting]
-        return [each for call in (*calls, *self.unadmitted()) for each in members_of(call)]
+        calls = [call for group in self.groups.values() for call in (*group.waiting, *group.parked)]
+        calls += (*self.unadmitted(), *self.parked)
+        return [each for call in calls for each in members_of(call)]
 
     def running(self) -> list[ActorCall]:
         """Return the running calls. A batch counts as one."""
@@ -409,14 +463,14 @@ class Mailbox:
     def waiting_behind(self, call: ActorCall) -> list[ActorCall]:
         """Return the calls that need the slot of a running one."""
         if self.is_serial:
-            return self.waiting()
+            return [each for each in self.waiting() if each.client not in self.behind]
         groups = (group for group in self.groups.values() if call in group.running)
         return [each for group in groups for each in group.waiting]
 
     def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
         if (call := self._find_admitted(client, number)) is not None:
             return None if self._is_running(call) else _member(call, client, number)
-        for call in self.unadmitted():
+        for call in chain(self.unadmitted(), self.parked):
             if call.number == number and call.client == client:
                 return call if self.is_new(call) else None
         return None
@@ -442,7 +496,7 @@ class Mailbox:
         for group in self.groups.values():
             assert len(group.running) <= group.limit, f"group {group.name!r} exceeds its limit"
             assert not group.running.keys() & group.waiting.keys()
-            for call in (*group.waiting, *group.running):
+            for call in (*group.waiting, *group.parked, *group.running):
                 admitted.update({(each.client, each.number): call for each in members_of(call)})
         assert self._admitted.items() <= admitted.items(), "the index has a finished call"
         assert not self.is_serial or self.admitted_count <= 1, "a serial actor has admitted ahead"
@@ -639,6 +693,26 @@ class Mailbox:
         if not self.is_serial:
             self._admitted.update({(each.client, each.number): batch for each in members})
         return batch
+
+
+def _partition(
+    calls: list[ActorCall], behind: Set[bytes]
+) -> tuple[list[ActorCall], list[ActorCall]]:
+    """Return the calls that may start and those to park, which are the last ones of their callers.
+
+    A call from the journal has no arrival time. It must run first, so it is never parked.
+    """
+    if not behind:
+        return calls, []
+    ready, parked, parkable = list[ActorCall](), list[ActorCall](), set(behind)
+    for call in reversed(calls):
+        clients = [each.client for each in call.members] if call.members else (call.client,)
+        if call.since is not None and parkable.issuperset(clients):
+            parked.append(call)
+        else:
+            ready.append(call)
+            parkable.difference_update(clients)
+    return ready[::-1], parked[::-1]
 
 
 def _member(call: ActorCall, client: bytes, number: int) -> ActorCall | None:

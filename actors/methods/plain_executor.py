@@ -74,7 +74,8 @@ class PlainExecutor:
         return not (instance.busy or instance.running_calls())
 
     def resume(self, instance: Instance, /) -> None:
-        if not instance.ended and (instance.mailbox.inbox or instance.mailbox.admitted_count):
+        mailbox = instance.mailbox
+        if not instance.ended and (mailbox.inbox or mailbox.parked or mailbox.admitted_count):
             self._context.queue.items.append(instance)
 
     def quiesce(self, instance: Instance, timeout_s: float, /) -> bool:

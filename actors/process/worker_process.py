@@ -86,7 +86,7 @@ class WorkerProcess(ExecutionContext):
                 if self.values.pinned:
                     self.values.evict_pins()
                 self.runtime.sender.flush()
-                if self.is_congested:
+                if self.queue.running is not None and self.is_congested:
                     self.wait_for_readers()
             elif more or self.queue.items:
                 # The next call may take long, in which case the I/O thread flushes.

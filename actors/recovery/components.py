@@ -76,7 +76,7 @@ class Components:
         runtime, main_thread = context.runtime, context.main_thread
         instance.info.database = DatabaseAnchor()
         journal, self.durability = _open_journal(context, instance)
-        instance.info.journal_path = journal.path
+        instance.info.journal_path, context.has_journal = journal.path, True
         is_replayed = instance.spec.recovery != "state"
         interval = instance.spec.checkpoint_every or int(not is_replayed)
         self.commits = commits = Commits(journal, interval, context.outbound.add_replies)

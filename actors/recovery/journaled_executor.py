@@ -246,6 +246,7 @@ class JournaledExecutor(PlainExecutor):
         if pending and pending[0] is call:
             pending.popleft()
         elif cancelled:
+            pending.clear()  # The mailbox may have parked those calls.
             self._log.append(call)
         else:
             self._checkpointer.commit()  # Earlier calls may have waited for this one.

@@ -88,6 +88,7 @@ class ReplyLog:
     def trim(self) -> None:
         """Drop the replies that have left this process."""
         commits, session = self._commits, self._context.runtime.session
+        transport = self._context.runtime.connection.transport
         if self.recovered and not self._is_replayed and time.monotonic() > self._recovered_until:
             self._expire()
         if len(commits.unconfirmed) <= self.trim_at:
@@ -103,16 +104,23 @@ class ReplyLog:
                 # A batch has several replies, so there may be fewer calls than retained replies.
                 commits.on_sent(max(0, commits.completed - retained))
                 self.trim_at = _TRIM_INTERVAL + retained
-            return
+                return
+            if unsent or self.recovered or not transport.backlog_bytes:
+                return
         unsent += len(self._context.outbound.unsent)
-        if not (
-            session.outbox.messages or self._context.runtime.connection.transport.backlog_bytes
-        ):
+        if not session.outbox.messages:
             in_transit = _TRIM_INTERVAL + 2 * unsent if self._remote_calls else 1
-            recovered = [each for replies in self.recovered.values() for each in replies.values()]
-            if len(commits.unconfirmed) - unsent - in_transit > len(recovered):
-                commits.confirm(unsent + in_transit, recovered)
-            self.trim_at = len(recovered) + _TRIM_INTERVAL + min(in_transit, _TRIM_INTERVAL)
+            kept = [each for replies in self.recovered.values() for each in replies.values()]
+            if transport.backlog_bytes:  # A slow caller keeps only its own replies in the log.
+                slow = transport.backlogs()
+                for each in commits.unconfirmed[: -(unsent + in_transit)]:
+                    client, number, _result, _special = each
+                    if client in slow and number not in self.recovered.get(client, ()):
+                        kept.append(each)
+            if len(commits.unconfirmed) - unsent - in_transit > len(kept):
+                commits.confirm(unsent + in_transit, kept)
+            self.trim_at = len(kept) + _TRIM_INTERVAL + min(in_transit, _TRIM_INTERVAL)
+            self.trim_at += len(kept) // 8  # This amortizes the scan.
 
     def _expire(self) -> None:
         knobs.reached("_RECOVERED_S")

@@ -710,9 +710,7 @@ def _goodbye(node: Node, process: Process, rpc: messages.Goodbye) -> None:
         # Send the job's pending output first, because the reply is the last thing that the driver
         # reads.
         node.workers.read_output()
-        node.log_forwarder.flush()
-        node.log_forwarder.flush_repeats(process.process_id.hex())
-        node.sender.reply(process, True)
+        _reply_with(node, process, node.log_forwarder.finish(process, node.loop))
 
 
 @_handles(messages.Group)

@@ -5,7 +5,8 @@ an envelope from a link goes to its destination process. The relay reads only th
 verifies the source. Messages from one process to another stay in order.
 
 For backpressure, the node stops reading from a process that sends more than a link can take. The
-link gets headroom for the last read, so that no number of senders can make it overflow.
+link gets headroom for the last read, so that no number of senders can make it overflow. That pause
+would delay all callers of an actor, so the node first has it park the calls from that link.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from zray.errors import RemoteProtocolError
 from zray.net.peer_dealers import LINK_BACKLOG_BYTES_MAX
 from zray.net.peer_router import Payload
 from zray.net.poller import READABLE, WRITABLE
-from zray.protocol import knobs, messages, peer_messages, relay
+from zray.protocol import knobs, messages, peer_messages, relay, version
 from zray.protocol.buffers import LONG_BYTES
 from zray.protocol.codec import Decoder, encode, kind_of
 from zray.protocol.ids import NODE_PREFIX_BYTES, NodeId, ProcessId, node_of
@@ -41,6 +42,7 @@ _ENVELOPES_MAX = knobs.waits(256, tiny=1)
 """The limit per RELAY, so that the receiving node can serve others in between."""
 _PAUSE_BYTES = knobs.waits(LINK_BACKLOG_BYTES_MAX // 2, tiny=16 << 10)
 """The backlog of a link at which the node stops reading its senders, until a quarter is left."""
+_PARKED_POLL_S = 0.005
 _FINISHED = bytes((kind_of(messages.Finished),))
 _CALL, _REPLIES = kind_of(messages.Call), kind_of(messages.Replies)
 _REPORTS = Decoder([messages.Finished])
@@ -75,6 +77,7 @@ class Relays:
         """The processes that are not being read, each with the node whose link must drain first, or
         with b"" if it waits for the lineage barrier."""
         self._headroom_bytes: dict[NodeId, int] = {}
+        self._parking: set[tuple[ProcessId, NodeId]] = set()
         self._fan_in = FanIn()
         self._undelivered: dict[ProcessId, list[Payload]] = {}
         cluster.members.on(peer_messages.Relay, self._on_relay)
@@ -166,6 +169,9 @@ class Relays:
                 or self._cluster.remote_objects.barrier.waiting_bytes
             ):
                 self._pause_if_full(process, node, sum(map(len, sealed)))
+                is_long = self._queued_bytes(node) > _PAUSE_BYTES // 2
+                if is_long and _REPLIES in map(relay.kind_of, sealed):
+                    self._loop.spawn(self._park_callers(process.process_id, node))
             self._send_envelopes(node, sealed, flush_by)
 
     def _reply_due_at(self, process: Process, envelope: Payload) -> float:
@@ -178,6 +184,18 @@ class Relays:
         return due_at if len(envelope) < LONG_BYTES else 0.0
 
     # -- backpressure ----------------------------------------------------------------------------
+
+    async def _park_callers(self, process: ProcessId, node: NodeId) -> None:
+        """Have a process park the calls from a node, until the link has drained or is gone."""
+        if (process, node) in self._parking or version.in_use() < messages.LinkBacklog.since:
+            return
+        self._parking.add((process, node))
+        self._loop.is_dirty = True  # Only a full iteration sees the new timer.
+        self._cluster.node.sender.notify(process, messages.LinkBacklog(node, is_behind=True))
+        while self._queued_bytes(node) > _PAUSE_BYTES // 4:
+            await self._loop.sleep(_PARKED_POLL_S)
+        self._parking.remove((process, node))
+        self._cluster.node.sender.notify(process, messages.LinkBacklog(node, is_behind=False))
 
     def _pause_if_full(self, process: Process, node: NodeId, nbytes: int) -> None:
         """Pause a sender whose link is filling up, so that a burst does not overflow the link."""

@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING
 
 from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
-from zray.protocol.limits import OUTPUT_BACKLOG_BYTES_MAX
+from zray.protocol.limits import GOODBYE_TIMEOUT_S, OUTPUT_BACKLOG_BYTES_MAX
 from zray.protocol.log_lines import CONTROL_PREFIX, split
 
 from .log_rotation import OutputLog
+from .loop import Loop
 from .registry import Process
+from .remote_output import POLL_S, Line, RemoteOutput
 from .sender import ProcessSender
 from .worker_pool import WorkerProcess
 
@@ -26,8 +28,6 @@ if TYPE_CHECKING:
     from ..cluster import Cluster
 
 
-Line = tuple[str, bool, str]
-"""The label of the worker, whether the line went to stderr, and the text."""
 RecentLine = tuple[float, str, bool, str]
 """The Unix time, the name of the task or actor, whether the line went to stderr, and the text."""
 
@@ -107,6 +107,7 @@ class LogForwarder:
         self._drivers = drivers
         self.job_of = job_of
         self._log = log
+        self._remote: RemoteOutput | None = None
         self.unsent: dict[str, list[Line]] = {}
         """The unsent lines, by job."""
         self._recent: OrderedDict[ProcessId, deque[RecentLine]] = OrderedDict()
@@ -116,6 +117,7 @@ class LogForwarder:
 
     def join(self, cluster: Cluster) -> None:
         cluster.members.on(peer_messages.Output, self._on_output)
+        self._remote = RemoteOutput(cluster)
 
     def _on_output(self, peer: NodeId, message: peer_messages.Output) -> None:
         suffix = f", node {peer.hex()[:8]}"
@@ -159,10 +161,26 @@ class LogForwarder:
             if self._log is not None:
                 self._log.write([line for line in lines if not _is_control(line)])
             driver_node = node_of(bytes.fromhex(job)) if job else self._node
-            if driver_node != self._node:
-                self._sender.send(driver_node, peer_messages.Output(job, lines))
+            if driver_node != self._node and self._remote is not None:
+                self._remote.send(job, lines)
             else:
                 self.show(job, lines)
+
+    def close(self) -> None:
+        self.flush()
+        if self._remote is not None:
+            self._remote.close()
+
+    async def finish(self, driver: Process, loop: Loop) -> bool:
+        """Send an exiting driver the rest of its job's output, and return the reply to GOODBYE."""
+        job, deadline = driver.process_id.hex(), loop.now + 0.9 * GOODBYE_TIMEOUT_S
+        self.flush()
+        if self._remote is not None and driver.details.get("log", True):
+            await self._remote.fetch_rest(job)
+        while driver.control_channel.outbound_bytes and loop.now < deadline:
+            await loop.sleep(POLL_S)
+        self.flush_repeats(job)
+        return True
 
     def show(self, job: str, lines: list[Line], *, option: str = "log") -> None:
         """Send lines to a job's local driver, unless it has turned `option` off."""
@@ -176,13 +194,15 @@ class LogForwarder:
                 self._send_to(driver, lines)
 
     def flush_repeats(self, job: str = "") -> None:
-        """Report the repetitions that are held back, for one job or for all."""
+        """Report the held repetitions and the dropped lines, for one job or for all."""
         for each in [job] if job else list(self._repeated):
             driver = self._drivers.get(bytes.fromhex(each))
             if driver is None:
                 self._repeated.pop(each, None)
             elif each in self._repeated and (lines := self._repeated[each].flush()):
                 self._send_to(driver, lines)
+            elif driver.dropped_lines:
+                self._send_to(driver, [])
 
     def _send_to(self, driver: Process, lines: list[Line]) -> None:
         if driver.control_channel.outbound_bytes > OUTPUT_BACKLOG_BYTES_MAX:

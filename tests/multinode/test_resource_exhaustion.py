@@ -92,7 +92,8 @@ def test_a_full_disk_on_the_head_blocks_only_durable_writes(place: Place, small_
         *("--resources", '{"far": 1}'),
     )
     before = [psutil.Process(head["pid"])]
-    with zray.init(head["directory"], log_to_driver=False):
+    # The modules of the test suite would take a third of the disk.
+    with zray.init(head["directory"], log_to_driver=False, send_modules=False):
         counter = Counter.options(name="counter").remote()
         assert zray.get([counter.add.remote(), next_of.remote(1)], timeout=20) == [1, 2]
         filling = fill(small_disk)

@@ -36,7 +36,7 @@ class MailboxMachine(RuleBasedStateMachine):
             self.mailbox.policy_of = lambda call: self.policies[call.method]
         if kind == "journaled":
             self.mailbox.is_repeat = lambda _call, _keys: False
-        self.now, self.timers = 1.0, []
+        self.now, self.timers, self.has_parked = 1.0, [], False
         self.sent, self.waiting, self.running = [], [], []
         self.duplicates, self.cancelled = set(), set()
 
@@ -76,6 +76,11 @@ class MailboxMachine(RuleBasedStateMachine):
         if is_found:
             assert call.is_answered != is_running
             self.cancelled.add(call)
+
+    @rule(clients=st.frozensets(st.sampled_from([LOCAL, REMOTE])))
+    def fall_behind(self, clients):
+        self.callers.behind = clients
+        self.has_parked |= bool(clients)
 
     @rule()
     def pass_time(self):
@@ -129,8 +134,12 @@ class MailboxMachine(RuleBasedStateMachine):
         assert (taken.members is not None) == bool(self.policies[taken.method].batch_size)
         assert 0 < len(members) <= BATCH_SIZE
         ahead = [each for each in self.waiting if self.policies[each.method].group == group.name]
-        assert members == ahead[: len(members)]
+        assert self.has_parked or members == ahead[: len(members)]
+        if not self.policies["batched"].batch_size:
+            assert taken.client not in self.callers.behind
         for call in members:
+            assert call is next(each for each in ahead if each.client == call.client)
+            ahead.remove(call)
             assert call.method == taken.method
             assert self._reason_to_skip(call) is None
             assert (call.number in self.callers.unanswered[REMOTE]) == (call.client == REMOTE)
@@ -148,6 +157,7 @@ class MailboxMachine(RuleBasedStateMachine):
     def teardown(self):
         if not hasattr(self, "mailbox"):
             return
+        self.fall_behind(frozenset())
         for _ in range(2 * len(self.mailbox.waiting()) + 1):
             self.pass_time()
             for name in self.mailbox.groups:

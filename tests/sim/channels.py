@@ -189,6 +189,9 @@ class Transport:
     def drop(self, peer: bytes) -> None:
         self._known.discard(peer)
 
+    def backlogs(self) -> dict[bytes, int]:
+        return {}
+
     def backlog_bytes_for(self, _peer: bytes) -> int:
         return 0
 

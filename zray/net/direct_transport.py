@@ -118,6 +118,11 @@ class DirectTransport:
     def backlog_bytes(self) -> int:
         return sum(self.unsent_bytes.values()) if self.unsent_bytes else 0
 
+    def backlogs(self) -> dict[bytes, int]:
+        """Return the unsent bytes of each peer that has some (any thread)."""
+        rows = ((self._by_fd.get(each), size) for each, size in self.unsent_bytes.copy().items())
+        return {channel.peer: size for channel, size in rows if channel and channel.peer}
+
     def backlog_bytes_for(self, peer: bytes) -> int:
         channel = self._by_peer.get(peer)
         return 0 if channel is None else self.unsent_bytes.get(channel.descriptor, 0)

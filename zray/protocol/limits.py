@@ -201,7 +201,7 @@ this long while it tries to reach the GCS."""
 SHUTDOWN_GRACE_S = 2.0
 """The time that workers get to exit before they are sent SIGKILL."""
 
-GOODBYE_TIMEOUT_S = 2.0
+GOODBYE_TIMEOUT_S = 4.0
 """An exiting driver waits this long for the last output of its tasks."""
 
 RECONCILE_GRACE_S = 0.02
@@ -294,7 +294,7 @@ arguments in its object store. Those processes wait."""
 
 DIRECT_BACKLOG_BYTES_MAX = knobs.waits(64 * 1024 * 1024)
 """The maximum size of the results that a worker buffers for callers that do not read. Beyond it,
-the worker applies backpressure and starts no new work."""
+the worker starts no task, and no call of those callers (backpressure)."""
 
 DRAIN_INTERVAL_S = 0.1
 """A process that expects results but is not waiting for any reads its sockets at this interval."""

@@ -1287,6 +1287,15 @@ class KeptCalls(Control, tag=234):
     calls: list[MethodCall]
 
 
+class LinkBacklog(Control, tag=203):
+    """Tells a process with actors to park or to resume the calls from a node with a slow link."""
+
+    since = 6
+    receiver = "worker"
+    node: NodeId
+    is_behind: bool
+
+
 class OwnerEnded(Control, tag=235):
     """The worker's job or owner has ended. It hands over its calls and kills itself."""
 

@@ -1109,6 +1109,30 @@ class Output(PeerMessage, tag=140):
         return _node_of_job(self.job) in receiver
 
 
+class OutputProbe(Request, tag=200, kw_only=True):
+    """Asks the receiver to acknowledge the sender's earlier OUTPUT messages."""
+
+    since = 6
+
+
+class FlushOutput(Request, tag=201, kw_only=True):
+    """Asks for the queued lines of a job of the sender, whose driver exits."""
+
+    since = 6
+    senders = _ALL
+    job: JobId
+
+    def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
+        return _node_of_job(self.job) in sender
+
+
+class OutputAck(Reply, tag=202, kw_only=True):
+    """The reply to OUTPUT_PROBE and to FLUSH_OUTPUT."""
+
+    since = 6
+    senders = _ALL
+
+
 class DeadlockWarning(PeerMessage, tag=212):
     """A warning for a driver of the receiver, or for the job of one of its workers.
 

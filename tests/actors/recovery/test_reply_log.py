@@ -26,3 +26,17 @@ def test_a_reply_that_waits_for_a_checkpoint_is_not_trimmed(is_replayed):
     assert (commits.unconfirmed, journal.cells[SENT]) == (
         ([], 1) if is_replayed else (replies[-1:], 0)
     )
+
+
+@pytest.mark.parametrize("is_replayed", [True, False])
+def test_a_slow_caller_keeps_only_its_own_replies_in_the_log(is_replayed):
+    context, journal = Mock(has_sent_all=False), SimpleNamespace(cells=[0] * 128)
+    context.outbound.reply_cache.running = context.runtime.session.outbox.messages = {}
+    context.outbound.unsent = []
+    context.runtime.connection.transport.backlogs.return_value = {b"slow": 1}
+    commits = Commits(journal, 1, Mock())
+    replies = [(b"other" if number else b"slow", number, b"", False) for number in range(100)]
+    commits.add(replies)
+    commits.on_checkpoint()
+    ReplyLog(context, commits, None, is_replayed=is_replayed).trim()
+    assert (commits.unconfirmed, journal.cells[SENT]) == ([replies[0], replies[-1]], 0)

@@ -126,6 +126,9 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.ProbeConsumer: [_process(OURS), 5, _process(THEIRS)],
     peer_messages.JobEnded: [_job(THEIRS)],
     peer_messages.Output: [_job(OURS), [["worker 7", False, "text"]]],
+    peer_messages.OutputProbe: [1],
+    peer_messages.FlushOutput: [1, _job(THEIRS)],
+    peer_messages.OutputAck: [1],
     peer_messages.DeadlockWarning: [_process(OURS), ["subject"], ["text"]],
     peer_messages.CodeRequest: [bytes(16), _job(OURS)],
     peer_messages.PinCode: [_job(OURS), [bytes(16)]],
@@ -210,6 +213,8 @@ SPEAKS_FOR_ALL = {
     peer_messages.HandOverReply,
     peer_messages.FindCode,
     peer_messages.CodeFound,
+    peer_messages.OutputProbe,
+    peer_messages.OutputAck,
     peer_messages.FailoverBegin,  # The GCS names the successor.
     peer_messages.Replicate,  # May concern a dead node, and only asks to store a replica.
     peer_messages.JournalPart,  # Journal replication checks the executing node.

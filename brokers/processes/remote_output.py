@@ -1,0 +1,120 @@
+"""Sends printed lines to the nodes of their drivers, as output_window.py allows.
+
+Results overtake the lines that wait. The node of an exiting driver therefore asks for the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from zray.errors import ClusterError
+from zray.protocol import version
+from zray.protocol.codec import encode
+from zray.protocol.ids import NodeId, node_of
+from zray.protocol.limits import GOODBYE_TIMEOUT_S
+from zray.protocol.peer_messages import FlushOutput, Output, OutputAck, OutputProbe
+
+from .futures import gather
+from .loop import SWEEP_S
+from .output_window import CHUNK_BYTES, Chunk, OutputWindow
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
+Line = tuple[str, bool, str]
+"""The label of the worker, whether the line went to stderr, and the text."""
+
+POLL_S = 0.01
+
+
+class RemoteOutput:
+    """Both ends of the flow control of printed lines, on one node."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._members, self._loop = cluster.members, cluster.node.loop
+        self._windows: dict[str, OutputWindow] = {}
+        """By job, while any of its lines is unacknowledged."""
+        self._probed_at: dict[NodeId, float] = {}
+        """The nodes that have sent lines lately. Only those can have more in a queue."""
+        self._members.on_request(OutputProbe, self._on_probe)
+        self._members.on_request(FlushOutput, self._on_flush)
+        self._loop.call_every(SWEEP_S, self._forget_silent)
+
+    # -- the node of the workers -----------------------------------------------------------------
+
+    def send(self, job: str, lines: list[Line]) -> None:
+        node, is_new = node_of(bytes.fromhex(job)), job not in self._windows
+        if is_new and (version.in_use() < OutputProbe.since or node not in self._members):
+            self._members.send(node, Output(job, lines))
+            return
+        window = self._windows.setdefault(job, OutputWindow())
+        for part in _chunks(lines):
+            window.put(Chunk(encode(Output(job, part)), len(part), self._loop.now))
+        self._transmit(job, window.take(self._loop.now))
+        if is_new:
+            self._loop.spawn(self._await_acks(node, job, window))
+
+    def close(self) -> None:
+        """Send the last lines of a stopping node, and the count of the others."""
+        for job, window in self._windows.items():
+            self._transmit(job, window.take_last())
+
+    def _transmit(self, job: str, chunks: list[bytes]) -> None:
+        node, window = node_of(bytes.fromhex(job)), self._windows[job]
+        if chunks and window.dropped_lines:
+            note = f"{window.dropped_lines} lines were dropped on a slow link: see workers.log"
+            self._members.send(node, Output(job, [("node", True, note)]))
+            window.dropped_lines = 0
+        for packed in chunks:
+            self._members.send_header(node, packed, ())
+
+    async def _await_acks(self, node: NodeId, job: str, window: OutputWindow) -> None:
+        try:
+            while nbytes := window.in_flight_bytes:
+                due_at = self._loop.now + self._members.round_trip_s(node)
+                await self._members.request(node, OutputProbe(), OutputAck)
+                window.on_ack(nbytes, self._loop.now - due_at)
+                self._transmit(job, window.take(self._loop.now))
+        except ClusterError:  # The link has ended. A new one may still deliver the count.
+            self._transmit(job, window.take_last())
+        del self._windows[job]
+
+    async def _on_flush(self, _peer: NodeId, message: FlushOutput) -> OutputAck:
+        deadline = self._loop.now + GOODBYE_TIMEOUT_S / 2
+        while (window := self._windows.get(message.job)) is not None and window.queue:
+            if self._loop.now < deadline:
+                await self._loop.sleep(POLL_S)
+            else:
+                self._transmit(message.job, window.take_last())
+        return OutputAck()
+
+    # -- the node of the driver ------------------------------------------------------------------
+
+    async def _on_probe(self, peer: NodeId, _message: OutputProbe) -> OutputAck:
+        self._probed_at[peer] = self._loop.now
+        return OutputAck()
+
+    def _forget_silent(self) -> None:
+        oldest = self._loop.now - GOODBYE_TIMEOUT_S
+        self._probed_at = {node: at for node, at in self._probed_at.items() if at > oldest}
+
+    async def fetch_rest(self, job: str) -> None:
+        """Wait until the other nodes have sent or counted the queued lines of a job."""
+
+        async def fetch(node: NodeId) -> None:
+            timeout_s = 0.9 * GOODBYE_TIMEOUT_S
+            with contextlib.suppress(ClusterError):  # The lines are still in its workers.log.
+                await self._members.request(node, FlushOutput(job=job), OutputAck, timeout_s)
+
+        await gather(*map(fetch, self._probed_at))
+
+
+def _chunks(lines: list[Line]) -> Iterator[list[Line]]:
+    begin = nbytes = 0
+    for end, (label, _is_stderr, text) in enumerate(lines, 1):
+        nbytes += len(label) + len(text)
+        if nbytes >= CHUNK_BYTES or end == len(lines):
+            yield lines[begin:end]
+            begin, nbytes = end, 0

@@ -1,0 +1,32 @@
+"""Tests the flow control of printed lines on a peer link."""
+
+import pytest
+
+from zray.brokers.processes.output_window import CHUNK_BYTES, Chunk, OutputWindow
+
+
+def window_with(count):
+    window, chunk = OutputWindow(), Chunk(bytes(CHUNK_BYTES), 10, 0.0)
+    for _ in range(count):
+        window.put(chunk)
+    return window
+
+
+def test_the_window_follows_the_delay():
+    window, sizes = window_with(100), []
+    for delay_s in (0, 0, 1, 1, 1, 1, 1, 1):
+        sizes.append(len(window.take(0.0)))
+        window.on_ack(window.in_flight_bytes, delay_s)
+    assert (sizes, window.dropped_lines) == ([4, 8, 16, 8, 4, 2, 1, 1], 0)
+
+
+@pytest.mark.parametrize(("count", "now", "dropped"), [(300, 1, 0), (256, 60, 0), (300, 60, 440)])
+def test_only_a_queue_that_stays_long_loses_lines(count, now, dropped):
+    window = window_with(count)
+    window.take(now)
+    assert window.dropped_lines == dropped
+
+
+@pytest.mark.reaches("brokers.processes.output_window._QUEUED_BYTES_MAX", 32768)
+def test_a_burst_is_bounded_and_counted():
+    assert window_with(5).dropped_lines == 30
