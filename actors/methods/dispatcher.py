@@ -112,7 +112,12 @@ class Dispatcher:
     def dispatch(self, instance: Instance, span: CoalescedSpan | None = None) -> None:
         """Start the calls that can start. `span` is the calling thread's span, if it has one."""
         if instance.runner is None:
+            if self._transport.unsent_bytes:
+                self.slow_callers.update()
             self._run_serial(instance, span)
+            mailbox = instance.mailbox
+            if mailbox.parked and mailbox.behind is not self.callers.behind and not instance.busy:
+                self._resume(instance)  # A caller has caught up during a call.
         else:
             instance.runner.dispatch(instance)
         if instance.mailbox.timer is not None:
@@ -134,8 +139,6 @@ class Dispatcher:
         is_main, outer = thread == context.main_thread, current_task.main
         started, has_slice, has_more = self._started_calls.numbers, False, False
         recovery = instance.recovery
-        if self._transport.unsent_bytes:
-            self.slow_callers.update()
         try:
             try:
                 lock.acquire()
@@ -188,7 +191,7 @@ class Dispatcher:
                 current_task.main = outer
             else:
                 current_task.local.set(None)
-        if has_more or (mailbox.parked and mailbox.behind is not self.callers.behind):
+        if has_more:
             self._resume(instance)
         elif mailbox.is_closed or (mailbox.is_draining and mailbox.is_drained):
             self.on_stopped(instance)

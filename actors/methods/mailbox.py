@@ -304,8 +304,7 @@ class Mailbox:
         mailbox only admits calls.
         """
         callers = self._callers
-        if self.behind is not callers.behind:
-            self.park(in_inbox=self.is_serial)
+        self.park(in_inbox=self.is_serial)
         while True:
             has_room = group is not None and len(group.running) < group.limit
             if (hold := callers.hold) is not None and has_room:
@@ -318,7 +317,7 @@ class Mailbox:
             target = self.default
             if self.policy_of is not None:
                 policy = self.policy_of(self.inbox[0])
-                target = self.groups[policy.group if policy else ""]
+                target = self._group_of(policy)
                 if not self._is_due(policy, now):
                     return None
                 if batch := self._admit_batch(policy, now):
@@ -334,11 +333,14 @@ class Mailbox:
                 if call.method == self.barrier_method:
                     return self._raise_barrier(call)
                 self._admitted[call.client, call.number] = call
-            if has_room and target is group and (self.is_serial or call.client not in self.behind):
+            if has_room and target is group and call.client not in self.behind:
                 target.running[call] = ()
                 target.started_at = now
                 return call
             self._enqueue(target, call)
+
+    def _group_of(self, policy: MethodPolicy | None) -> Group:
+        return self.groups[policy.group if policy else ""]
 
     def _enqueue(self, group: Group, call: ActorCall) -> None:
         if self.behind and not self.is_serial:

@@ -88,11 +88,8 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
         announce_death(
             node, process_id, reason, process, started_calls=started_calls, task_log=task_log
         )
-    # A failed fork does not stop the node, because the resources may soon be available.
-    # Nor does a worker that may have died in the new interpreter of its runtime_env.
-    was_starting = worker_state is not None and worker_state.state == "STARTING"
-    is_blamed = was_starting and worker is not None and worker.exec_error and not worker.fork_error
-    if is_blamed and node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX:
+    has_failed_often = node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX
+    if has_failed_often and _is_fault_of_node(worker, worker_state):
         knobs.reached("WORKER_STARTS_FAILED_MAX")
         node.loop.stop(
             f"{WORKER_STARTS_FAILED_MAX} workers in a row died while they started; the"
@@ -100,6 +97,17 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
         )
     node.peers.drop(process_id)
     node_directory.remove_sockets(node.directory, process_id)
+
+
+def _is_fault_of_node(worker: WorkerProcess | None, state: WorkerState | None) -> bool:
+    """Return whether a plain fork of the zygote has died while it started.
+
+    A failed fork does not count, because the resources may soon be available. Nor does a worker
+    that may have died in the new interpreter of its runtime_env.
+    """
+    if worker is None or state is None or state.state != "STARTING":
+        return False
+    return bool(worker.exec_error) and not worker.fork_error
 
 
 def _warn_of_open_calls(node: Node, worker: WorkerProcess) -> None:

@@ -7,6 +7,8 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import redirect_stderr
+from io import StringIO
 from pathlib import Path
 from typing import Any
 
@@ -184,12 +186,12 @@ class Pages:
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("is_on_node", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_durable_actors_and_keys_outlast_a_full_disk(
-    place: Place, small_disk: Path, is_on_node: bool, capfd: pytest.CaptureFixture[str]
+    place: Place, small_disk: Path, is_on_node: bool
 ) -> None:
     directory = str(small_disk / "node")
     assert place.run("start", "--dir", directory, "--num-cpus", "1").returncode == 0
     durable: Any = is_on_node or str(small_disk / "state")
-    with zray.init(directory):
+    with redirect_stderr(StringIO()) as output, zray.init(directory, send_modules=False):
         options: Any = {"name": "one", "lifetime": "detached", "recovery": "replay"}
         one: Any = zray.remote(durable=durable, **options)(Pages).remote()
         keys: Any = zray.KeyedActors(Pages, name="keys", shards=1, durable=durable)
@@ -197,7 +199,7 @@ def test_durable_actors_and_keys_outlast_a_full_disk(
         filler, page = fill(small_disk), bytes(50_000)
         refs = [keys[key].add.remote(page) for key in range(1, 41)]
         refs += [one.add.remote(page) for _ in range(5)]
-        wait_until(lambda: "waits until its disk has space" in capfd.readouterr().err, 20)
+        wait_until(lambda: "waits until its disk has space" in output.getvalue(), 20)
         zray.kill(one, no_restart=False)
         assert zray.wait([refs[39], refs[-1]], timeout=1)[0] == []
         filler.unlink()

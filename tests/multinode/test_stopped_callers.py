@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from tests.waiting import wait_until
 from zray.testing import Cluster
 
@@ -113,7 +114,7 @@ def await_pause(images):
 
 @pytest.fixture(scope="module")
 def address():
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         cluster.add_node()
         yield cluster.address
 

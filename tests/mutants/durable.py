@@ -44,8 +44,8 @@ DURABLE = (
     Fault(
         "backup: a shard drops the rows of a deferred commit",
         "actors/keyed/database.py",
-        "return False",
-        "return True",
+        "return False\n",
+        "return True\n",
         _CUT + "has_locked",
     ),
     Fault(
