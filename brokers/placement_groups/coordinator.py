@@ -69,7 +69,7 @@ class GroupRecord(Struct, frozen=True):
         attempt: the latest attempt.
         ready_once: the group has been CREATED at some time.
         removed: the group is being removed. The record stays until every node has released it.
-        job: the job whose share the bundles count towards. All detached groups have "".
+        job: the job whose share the bundles count towards, or "" if that is unknown.
     """
 
     group: bytes

@@ -14,7 +14,7 @@ from msgspec import Struct
 from zray.errors import OptionError, RemoteProtocolError
 from zray.protocol import knobs
 from zray.protocol.autoscaling import Shape
-from zray.protocol.ids import NodeId, node_of
+from zray.protocol.ids import PROCESS_ID_BYTES, NodeId, is_external_process, node_of
 from zray.protocol.labels import parse_selector
 from zray.protocol.limits import BUNDLES_MAX
 from zray.protocol.packing import packb, unpackb
@@ -98,7 +98,9 @@ class GroupSpec(Struct, frozen=True):
 
     def record(self) -> GroupRecord:
         """Return the initial record for the coordinator."""
-        return GroupRecord(self.group, self.strategy, self.requests, job=self.job.hex())
+        creator = self.group[:PROCESS_ID_BYTES]
+        job = self.job or (creator if is_external_process(creator) else b"")
+        return GroupRecord(self.group, self.strategy, self.requests, job=job.hex())
 
     def pack(self) -> bytes:
         """Return the stored form. The owner is an optional last field."""

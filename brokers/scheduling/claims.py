@@ -163,21 +163,27 @@ class Claims:
 
         They might then wait for ever. `since` is infinite if only another node knows the order.
         """
-        state, job = self._state, claim.job
+        state = self._state
+
+        def is_own(env: Environment) -> bool:
+            return claim.job in ("", job_of(env))  # The job of a detached group may be unknown.
+
+        heads = (state.queues.by_key[key][0] for key in keys if is_own(key.env))
         sizes: list[Mapping[str, int]] = [
-            key.amounts
-            for key in keys
-            if job_of(key.env) == job and state.queues.by_key[key][0].submitted_at <= since
+            work.scheduling_key.amounts
+            for work in heads
+            if work.nested or work.submitted_at <= since
         ]
         if not claim.holds or not (sizes or since == inf):
             return False
-        running = {w: grant for w, grant in self.holders.tasks().items() if job_of(w.env) == job}
-        if any(worker.blocked for worker in running):
-            return False  # The tasks may be waiting for this very claim.
+        running = {each: grant for each, grant in self.holders.tasks().items() if is_own(each.env)}
+        has_blocked = any(worker.blocked for worker in running)
+        if has_blocked and not claim.parts and state.resources.fits(claim.needs):
+            return False  # The tasks may be waiting for this very actor.
         if since == inf:
             remote = (each for each in state.worker_requests if each.is_for_tasks)
-            sizes += [each.resources for each in remote if job_of(each.env) == job]
-            sizes += [grant.amounts for grant in running.values()]
+            sizes += [each.resources for each in remote if is_own(each.env)]
+            sizes += [grant.amounts for worker, grant in running.items() if not worker.blocked]
         for amounts in {tuple(each.items()): each for each in sizes}.values():
             if not claim.holds.keys().isdisjoint(amounts) and self.holders.can_fit(amounts):
                 parts = [*(claim.parts or (claim.holds,)), amounts]

@@ -218,8 +218,8 @@ class RemoteGrants:
         """Start or cancel draining. After a cancellation, queued work may run here again."""
         self._state.is_draining = draining
         if not draining:
-            for lease in self.leases.values():
-                lease.is_revoked = False
+            for worker, lease in self.leases.items():
+                lease.is_revoked, self._state.workers[worker].revoked_at = False, float("inf")
             self._schedule()
 
     def revoke_all(self) -> None:

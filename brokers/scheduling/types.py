@@ -494,8 +494,10 @@ class WorkerState:
 
     @property
     def awaited_since(self) -> float:
-        """The start of a local worker's task. The node sees that of a lease only by revoking it."""
-        return self.reported_at if self.outstanding else self.revoked_at
+        """The start of a local worker's task, or for a lease the first time that it was seen."""
+        if self.outstanding:
+            return self.reported_at
+        return min(self.revoked_at, self.blocked_at) if self.blocked else self.revoked_at
 
     def overdue_s(self, now: float) -> float:
         """Return how late a busy worker's next report is. It is negative until that is due."""

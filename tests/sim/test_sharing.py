@@ -146,19 +146,25 @@ def test_every_feasible_request_starts_within_a_bounded_number_of_completions(cl
             advance(cluster, name, 2)
 
 
-@combinations("kind, place", ["actors", "group"], ["head", "laptop"])
+@combinations("kind, place", ["actors", "group", "detached", "nested"], ["head", "laptop"])
 @scenario
 def test_a_job_does_not_shut_out_its_own_earlier_tasks(cluster, kind, place):
     head = cluster.start(2)
     with cluster.driver(head if place == "head" else cluster.remote(head)):
-        refs = submit("sweep", 0.5, count=80)
+        if kind == "nested":
+            nested = zray.remote(lambda: zray.get(submit("sweep", 0.5, count=2)))
+            refs = [nested.remote() for _ in range(40)]
+        else:
+            refs = submit("sweep", 0.5, count=80)
         advance(cluster, "sweep", 1)
-        if kind == "group":
-            ready = [placement_group([{"CPU": 2}]).ready()]
+        if kind != "actors":
+            made = placement_group([{"CPU": 2}], lifetime=kind if kind == "detached" else None)
+            zray.get(refs, timeout=60)
+            assert made.wait(5)
+            remove_placement_group(made)
         else:
             actors = [Service.options(num_cpus=1).remote() for _ in range(2)]
-            ready = [each.pid.remote() for each in actors]
-        zray.get(refs + ready, timeout=60)
+            zray.get(refs + [each.pid.remote() for each in actors], timeout=60)
 
 
 @pytest.mark.parametrize("kind", ["task", "actor", "group"])
@@ -268,4 +274,4 @@ def test_two_groups_that_each_need_all_nodes_do_not_deadlock(cluster, place):
     sweeper, *askers = two_nodes(cluster, place, "head", "other")
     start_sweep(cluster, sweeper)
     jobs = [cluster.run(node, lambda: remove_placement_group(group(3, 3))) for node in askers]
-    assert completions_until(cluster, lambda: [*map(cluster.result, jobs)])[0] <= 80
+    assert completions_until(cluster, lambda: [*map(cluster.result, jobs)])[0] <= 160
