@@ -98,8 +98,9 @@ class MemoryMonitor:
 
     def _largest(self) -> tuple[int, str]:
         """Return the size and the name of the largest process under the tightest limit."""
+        states = self._scheduler.workers  # A prestarted worker gets its job only here.
         rows = [
-            (each.label or "a worker", each.pid, job_of(each.env))
+            (each.label or "a worker", each.pid, job_of(states.get(each.process, each).env))
             for each in self._workers.by_process.values()
         ]
         if self._tightest_bytes != self._limit_bytes:

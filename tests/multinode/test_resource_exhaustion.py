@@ -7,8 +7,6 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import redirect_stderr
-from io import StringIO
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +17,7 @@ import zray
 from tests.cluster.nodes import Place
 from tests.multinode.test_crashes import status
 from tests.multinode.test_start_join import start
+from tests.printed import printed
 from tests.waiting import wait_until
 from zray.errors import GcsUnavailableError, OutOfMemoryError
 from zray.testing import Cluster
@@ -191,7 +190,7 @@ def test_durable_actors_and_keys_outlast_a_full_disk(
     directory = str(small_disk / "node")
     assert place.run("start", "--dir", directory, "--num-cpus", "1").returncode == 0
     durable: Any = is_on_node or str(small_disk / "state")
-    with redirect_stderr(StringIO()) as output, zray.init(directory, send_modules=False):
+    with printed() as output, zray.init(directory, send_modules=False):
         options: Any = {"name": "one", "lifetime": "detached", "recovery": "replay"}
         one: Any = zray.remote(durable=durable, **options)(Pages).remote()
         keys: Any = zray.KeyedActors(Pages, name="keys", shards=1, durable=durable)
@@ -199,7 +198,7 @@ def test_durable_actors_and_keys_outlast_a_full_disk(
         filler, page = fill(small_disk), bytes(50_000)
         refs = [keys[key].add.remote(page) for key in range(1, 41)]
         refs += [one.add.remote(page) for _ in range(5)]
-        wait_until(lambda: "waits until its disk has space" in output.getvalue(), 20)
+        wait_until(lambda: "waits until its disk has space" in output(), 20)
         zray.kill(one, no_restart=False)
         assert zray.wait([refs[39], refs[-1]], timeout=1)[0] == []
         filler.unlink()
@@ -220,6 +219,6 @@ def test_the_error_and_the_status_name_the_actor_that_has_the_memory(place: Plac
         node_score = int(Path(f"/proc/{head['pid']}/oom_score_adj").read_text())
         assert zray.get(leaker.leak.remote(), timeout=20) == min(1000, node_score + 500)
         wait_until(lambda: "largest process is Leaker" in str(state.ask("status")["problems"]))
-        with pytest.raises(OutOfMemoryError, match="largest process was Leaker"):
+        with pytest.raises(OutOfMemoryError, match=r"process was Leaker \(pid \d+, job \w+\)"):
             zray.get(zray.remote(max_retries=0)(lambda: time.sleep(60)).remote(), timeout=20)
         assert "largest process was Leaker" in str(state.ask("status")["problems"])
