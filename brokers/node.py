@@ -537,9 +537,14 @@ class Node:
     def _has_subprocesses(self, worker: bytes) -> bool:
         return self.workers.has_subprocesses(worker)
 
+    def _is_stopped(self, process_id: bytes) -> bool:
+        process = self.processes.by_id.get(process_id)
+        return process is not None and self.workers.is_stopped(process_id, process.pid)
+
     def _sweep(self) -> None:
         now = self.loop.now
         self.scheduler.sweep(now, WORKER_IDLE_S)
+        self.scheduler.leases.release_stopped(self._is_stopped)
         self.memory_monitor.sample(now)
         self.local_tables.flush(self.clock())
         object_recovery.maintain_lineage(self)

@@ -19,6 +19,7 @@ from zray.client.handover import BRIEF_S, Ending
 from zray.errors import RuntimeEnvSetupError
 from zray.host.descendants import tag_descendants
 from zray.net.retry import start_thread
+from zray.protocol import messages, version
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX
 from zray.protocol.runtime_env import MODULES, ScriptModules, merge_runtime_env
 from zray.protocol.units import CPU
@@ -37,6 +38,8 @@ DRAIN_S = 1.0
 """The longest time that an exiting worker waits for callers to read their results."""
 _REPORT_S = 0.02
 """The time for the node to handle the last reports before it sees the worker's exit."""
+_UNREAD_S = 1.0
+"""A worker whose callers read nothing for this long leaves its CPUs to other jobs."""
 _DRAIN_POLL_S = 0.1
 
 
@@ -94,8 +97,15 @@ class WorkerProcess(ExecutionContext):
 
     def wait_for_readers(self) -> None:
         """Block until callers have read some of their results or have died (backpressure)."""
+        report_at, is_reported = time.monotonic() + _UNREAD_S, False
+        may_report = version.in_use() >= messages.AwaitsReaders.since
         while self.is_congested and self.exiting is None:
             self.runtime.receiver.drain_outbound(_DRAIN_POLL_S, DIRECT_BACKLOG_BYTES_MAX)
+            if may_report and not is_reported and time.monotonic() > report_at:
+                is_reported = True
+                self.runtime.sender.notify(messages.AwaitsReaders(True))
+        if is_reported:
+            self.runtime.sender.notify(messages.AwaitsReaders(False))
 
     def expose_resources(self, resources: Mapping[str, int], gpus: list[str]) -> None:
         """Set the visible devices and the thread limits for what runs next."""

@@ -333,6 +333,11 @@ def _blocked(node: Node, process: Process, _rpc: messages.Blocked) -> None:
     node.scheduler.blocked(process.process_id)
 
 
+@_handles(messages.AwaitsReaders)
+def _awaits_readers(node: Node, process: Process, rpc: messages.AwaitsReaders) -> None:
+    node.scheduler.awaits_readers(process.process_id, is_waiting=rpc.is_waiting)
+
+
 @_handles(messages.Unblocked)
 def _unblocked(node: Node, process: Process, _rpc: messages.Unblocked) -> None:
     node.scheduler.unblocked(process.process_id)

@@ -82,6 +82,8 @@ class Claims:
     def _collect(self, keys: list[SchedulingKey]) -> Iterator[Claim]:
         state, feasibility = self._state, self._feasibility
         for key in keys:
+            if state.unread and key.env in state.unread.values():
+                continue
             has_memory = not (state.checks_memory or key.throttle) or feasibility.memory_allows(key)
             if feasibility.may_run_here(key.where, key.amounts):
                 needs = self._still_needed(key, key.amounts)

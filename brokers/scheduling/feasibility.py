@@ -39,6 +39,8 @@ class Feasibility:
             return False
         if self._state.allowances and not self._state.allowances.get(key, 1):
             return False
+        if self._state.unread and key.env in self._state.unread.values():
+            return False
         # The common case comes first, because this runs for every batch.
         return (
             self._state.resources.fits(key.amounts)

@@ -372,6 +372,7 @@ class Scheduler:
             self.kept_grants.keep(actor, KeptGrant(process, worker.grant, worker.grantor or b""))
             worker.grant = None
         self.spillback.forget(process)
+        self.state.unread.pop(process, None)
         if worker.state == STARTING:
             self.state.startup_ended(worker)
             if not worker.blameless:
@@ -949,6 +950,16 @@ class Scheduler:
         self.durations.unblocked(worker)
         if worker.grant is not None:
             self.resources.reacquire_cpus(worker.grant)
+
+    def awaits_readers(self, process: bytes, *, is_waiting: bool) -> None:
+        """Handle AWAITS_READERS: block the worker, but give its CPUs only to other jobs."""
+        worker = self.workers.get(process)
+        if is_waiting and worker is not None and worker.pooled:
+            self.state.unread[process] = worker.env
+            self.blocked(process)
+        elif self.state.unread.pop(process, None) is not None:
+            self.unblocked(process)
+            self.schedule()
 
     # -- worker leases and cancellation ----------------------------------------------------------
 

@@ -77,6 +77,8 @@ class SchedulerState:
         """The workers that may have tasks behind their current one. Work stealing prunes them."""
         self.forking: dict[Environment, int] = {}
         """The number of workers that are starting, by environment."""
+        self.unread: dict[bytes, Environment] = {}
+        """The workers whose results nobody reads. No task with their environment starts here."""
         self.ended_jobs: set[str] = set()
 
     @property

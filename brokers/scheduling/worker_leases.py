@@ -208,6 +208,18 @@ class WorkerLeases:
         self._state.commands.notify(oldest.lessee, messages.RevokeLease(oldest.process))
         return True
 
+    def release_stopped(self, is_stopped: Callable[[bytes], bool]) -> None:
+        """Free the CPUs of the revoked leases that a stopped client cannot return."""
+        resources, has_released = self._state.resources, False
+        for worker in self._state.workers.values():
+            grant, lessee = worker.grant, worker.lessee
+            if grant and lessee and worker.is_revoked and is_stopped(lessee):
+                # The worker may still have a task, so only CPUs may be overcommitted.
+                resources.release_cpus(grant)
+                has_released = True
+        if has_released:
+            self._schedule()
+
     def _refuse_waiting(self) -> None:
         """Refuse all waiting clients. Their tasks then go through the queues."""
         for task_class in self.waiting:

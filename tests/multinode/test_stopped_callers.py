@@ -167,3 +167,48 @@ def test_an_actor_serves_others_beside_a_stopped_caller_on_another_node(stops_no
                     for pid in (other.pid, caller.pid):
                         os.kill(pid, signal.SIGCONT)
                 assert caller.wait(60) == 0
+
+
+LESSEE = """
+import os, signal, sys, zray
+zray.init(sys.argv[1])
+task = zray.remote(lambda: 1)
+for _ in range(300):
+    zray.get(task.remote())
+os.kill(os.getpid(), signal.SIGSTOP)
+assert zray.get(task.remote(), timeout=60) == 1
+"""
+
+
+SUBMITTER = """
+import os, signal, sys, time, zray
+zray.init(sys.argv[1])
+task = zray.remote(lambda: (time.sleep(0.003), bytes(60_000)))
+refs = [task.remote() for _ in range(1400)]
+zray.get(refs[20])
+os.kill(os.getpid(), signal.SIGSTOP)
+zray.get(refs, timeout=60)
+"""
+
+
+def test_the_unread_results_of_a_stopped_driver_do_not_keep_a_cpu():
+    with Cluster() as cluster, zray.init(cluster.add_node(num_cpus=1).directory):
+        submitter = subprocess.Popen([sys.executable, "-c", SUBMITTER, cluster.address])
+        try:
+            os.waitpid(submitter.pid, os.WUNTRACED)
+            wait_until(lambda: zray.available_resources().get("CPU"), 40)
+            assert zray.get(zray.remote(lambda: 2).remote(), timeout=20) == 2
+        finally:
+            submitter.send_signal(signal.SIGCONT)
+        assert submitter.wait(60) == 0
+
+
+def test_a_stopped_driver_does_not_keep_the_cpu_of_its_worker_lease():
+    with Cluster() as cluster, zray.init(cluster.add_node(num_cpus=1).directory):
+        lessee = subprocess.Popen([sys.executable, "-c", LESSEE, cluster.address])
+        try:
+            os.waitpid(lessee.pid, os.WUNTRACED)
+            assert zray.get(zray.remote(lambda: 2).remote(), timeout=20) == 2
+        finally:
+            lessee.send_signal(signal.SIGCONT)
+        assert lessee.wait(60) == 0

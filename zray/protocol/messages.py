@@ -670,6 +670,14 @@ class Blocked(Rpc, tag=44):
     sender = "worker"
 
 
+class AwaitsReaders(Rpc, tag=221):
+    """The worker starts no task, because its callers do not read their results, or it resumes."""
+
+    sender = "worker"
+    since = 6
+    is_waiting: bool
+
+
 class Unblocked(Rpc, tag=45):
     """The task is running again."""
 

@@ -1130,6 +1130,7 @@ class OutputAck(Reply, tag=202, kw_only=True):
     """The reply to OUTPUT_PROBE and to FLUSH_OUTPUT."""
 
     since = 6
+    is_answer = True
     senders = _ALL
 
 
