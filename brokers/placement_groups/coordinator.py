@@ -20,7 +20,7 @@ such groups cannot deadlock, because a node refuses the one that no longer fits 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Any
 
 from msgspec import Struct, field
@@ -43,6 +43,10 @@ _RESEND_S = 1.0
 _SEEDS = 8
 """The number of node orders to try. PACK and SPREAD are heuristics, which may fail for one order
 and succeed for another."""
+
+_STAY_S, _STAY_FACTOR = 2.0, 4
+"""A group waits this long at busy nodes before it tries others. The time grows with each move, until
+it outlasts their tasks."""
 
 _RETRY_S = 0.02
 """The first backoff before a new plan after a node has refused."""
@@ -154,6 +158,7 @@ class _Group:
         """The incarnation of each node in the plan at the time of planning."""
         self.may_wait = False
         """The group has its job's right to wait at the nodes."""
+        self.planned_at, self.stay_s = 0.0, _STAY_S
         self.free: list[_Free] = []
         """While it waits there, the free resources on which it was last planned."""
         self.prepared: set[bytes] = set()
@@ -358,7 +363,7 @@ class Coordinator:
         """Retry plans and resend messages, after time has passed or the load table has changed."""
         self.now = now
         for group in [each for each in self._active.values() if each.may_wait and each.plan]:
-            self._move_to_free_nodes(group)
+            self._move_to_other_nodes(group)
         if self._waiting:
             self._plan_waiting()
         for group in list(self._active.values()):
@@ -374,15 +379,18 @@ class Coordinator:
             for row in rows
         ]
 
-    def _move_to_free_nodes(self, group: _Group) -> None:
-        """Give up waiting at busy nodes if the whole group fits on others now."""
+    def _move_to_other_nodes(self, group: _Group) -> None:
+        """Give up waiting at busy nodes if others are free, or may have shorter tasks."""
         before, group.free = group.free, self._free_now()
-        if group.free == before:
+        is_late = self.now > group.planned_at + group.stay_s
+        if group.free == before and not is_late:
             return
+        if is_late:
+            group.stay_s *= _STAY_FACTOR
         busy = set(group.plan.values()) - group.prepared
-        if (found := self._find_plan(group)) and busy.isdisjoint(found.values()):
+        found = self._find_plan(group, after_tasks=is_late, avoid=busy)
+        if found and busy.isdisjoint(found.values()):
             self._abort_attempt(group)
-            self._stop_waiting(group)
             self._begin_attempt(group, found)
 
     def _stop_waiting(self, group: _Group) -> None:
@@ -510,7 +518,9 @@ class Coordinator:
             self._begin_attempt(group, found)
         return bool(found)
 
-    def _find_plan(self, group: _Group, *, after_tasks: bool = False) -> Plan | None:
+    def _find_plan(
+        self, group: _Group, *, after_tasks: bool = False, avoid: Collection[bytes] = ()
+    ) -> Plan | None:
         record = group.record
         placed = {index: location.node for index, location in record.locations.items()}
         is_heuristic = record.strategy in (PACK, SPREAD) and len(record.bundles) > 1
@@ -523,6 +533,7 @@ class Coordinator:
                 self.table,
                 placed=placed,
                 after_tasks=after_tasks,
+                avoid=avoid,
                 seed=self._attempt,
                 budget=budget,
             )
@@ -534,7 +545,7 @@ class Coordinator:
         record = group.record
         self._activate(group)
         group.record = replace(record, attempt=self._attempt)
-        group.plan = new_plan
+        group.plan, group.planned_at = new_plan, self.now
         group.incarnations = {node: self.table.rows[node].incarnation for node in new_plan.values()}
         self._incarnations.update(group.incarnations.items())
         group.prepared = set()

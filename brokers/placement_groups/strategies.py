@@ -11,7 +11,7 @@ A plan reserves nothing, so the resources may be gone by the time that a node is
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from itertools import groupby
 
 from zray.protocol.accelerators import DEVICE_RESOURCES
@@ -37,6 +37,7 @@ def plan(
     placed: Mapping[int, bytes] | None = None,
     by_total: bool = False,
     after_tasks: bool = False,
+    avoid: Collection[bytes] = (),
     seed: int = 0,
     budget: Budget | None = None,
 ) -> Plan | None:
@@ -48,12 +49,16 @@ def plan(
         placed: the nodes of the bundles that are already placed. They constrain the others.
         by_total: plan as if all nodes were idle, to test whether the group is feasible.
         after_tasks: plan as if the running tasks had ended.
+        avoid: the nodes to leave out.
         seed: breaks ties between equivalent nodes.
         budget: limits the backtracking of several calls together.
     """
     placed, budget = placed or {}, budget or Budget()
     capacity = _Capacity(bundles, table, placed if by_total else {}, by_total, budget, after_tasks)
-    nodes = sorted(table.candidates, key=lambda node: hash_fraction(seed, node))
+    nodes = sorted(
+        (node for node in table.candidates if node not in avoid),
+        key=lambda node: hash_fraction(seed, node),
+    )
     missing = [index for index in range(len(bundles)) if index not in placed]
     if _has_fractions(bundles) and capacity.has_too_few_gpus(missing):
         return None

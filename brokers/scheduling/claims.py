@@ -66,10 +66,11 @@ class Claims:
         """Decide what may start in this pass, given the keys that have queued tasks."""
         state = self._state
         self._has_started = self._is_outdated = False
-        if len(keys) > 1:
+        rivals = len(state.lease_requests) + has_remote_leases
+        has_requests = bool(state.worker_requests or self.bundles)
+        if has_requests or len(keys) + rivals > 1:
             keys = [key for key in keys if self._feasibility.may_run_here(key.where, key.amounts)]
-        is_alone = len(keys) + len(state.lease_requests) + has_remote_leases <= 1
-        if not state.runs_work or (is_alone and not (state.worker_requests or self.bundles)):
+        if not (state.runs_work and (has_requests or len(keys) + rivals > 1)):
             if self.by_name or self.reserved:
                 self.by_name, state.allowances, self.reserved = {}, {}, {}
             return
@@ -85,13 +86,15 @@ class Claims:
             if state.unread and key.env in state.unread.values():
                 continue
             has_memory = not (state.checks_memory or key.throttle) or feasibility.memory_allows(key)
-            if feasibility.may_run_here(key.where, key.amounts):
-                needs = self._still_needed(key, key.amounts)
-                claim = self._claim(key, key.env, needs, needs)
-                claim.count = state.queues.counts[key] if has_memory else 0
-                claim.is_recovery = key.is_recovery
-                claim.is_nested = state.queues.by_key[key][0].task_class.client in state.workers
-                yield claim
+            needs = self._still_needed(key, key.amounts)
+            claim, task_class = (
+                self._claim(key, key.env, needs, needs),
+                state.queues.by_key[key][0].task_class,
+            )
+            claim.count = state.queues.counts[key] if has_memory else 0
+            claim.is_recovery, claim.is_nested = key.is_recovery, task_class.client in state.workers
+            claim.task_s = task_class.estimate_us / 1e6 if task_class.is_measured else inf
+            yield claim
         for task_class in () if state.memory_is_low else state.lease_requests:
             key = task_class.scheduling_key
             claim = self._claim(task_class, key.env, key.amounts, key.amounts)
@@ -110,7 +113,7 @@ class Claims:
                 needs = sum(map(Counter, request.parts), Counter[str]())
                 claim = Claim(request, request.job, needs, needs, next(self._turns), state.now)
                 claim.parts, claim.is_lasting = request.parts, True
-            claim.is_yielding = self._shuts_out(claim, keys, inf)
+            claim.is_yielding = self._shuts_out(claim, keys)
             yield claim
 
     def _collect_requests(self, keys: list[SchedulingKey]) -> Iterator[Claim]:
@@ -135,8 +138,7 @@ class Claims:
             claim.requester, claim.is_lasting = request.requester, not request.is_for_tasks
             claim.is_restart, claim.is_recovery = request.is_restart, request.is_recovery
             may_yield = claim.is_lasting and not (request.is_restart or request.is_admitted)
-            since = inf if request.is_remote else request.requested_at
-            claim.is_yielding = may_yield and self._shuts_out(claim, keys, since)
+            claim.is_yielding = may_yield and request.follows_tasks and self._shuts_out(claim, keys)
             yield claim
 
     def _claim(
@@ -160,32 +162,31 @@ class Claims:
             return {CPU: amounts[CPU]} if CPU in amounts else {}
         return amounts
 
-    def _shuts_out(self, claim: Claim, keys: list[SchedulingKey], since: float) -> bool:
-        """Return whether earlier tasks of a lasting claim's job fit this node only without it.
+    def _shuts_out(self, claim: Claim, keys: list[SchedulingKey]) -> bool:
+        """Return whether tasks of a lasting claim's job fit this node only without it.
 
-        They might then wait for ever. `since` is infinite if only another node knows the order.
+        They might then wait for ever. Later tasks count too, because a task arrives only after its
+        arguments.
         """
         state = self._state
 
         def is_own(env: Environment) -> bool:
             return claim.job in ("", job_of(env))  # The job of a detached group may be unknown.
 
-        heads = (state.queues.by_key[key][0] for key in keys if is_own(key.env))
-        sizes: list[Mapping[str, int]] = [
-            work.scheduling_key.amounts
-            for work in heads
-            if work.nested or work.submitted_at <= since
-        ]
-        if not claim.holds or not (sizes or since == inf):
+        if not claim.holds:
             return False
         running = {each: grant for each, grant in self.holders.tasks().items() if is_own(each.env)}
-        has_blocked = any(worker.blocked for worker in running)
-        if has_blocked and not claim.parts and state.resources.fits(claim.needs):
-            return False  # The tasks may be waiting for this very actor.
-        if since == inf:
-            remote = (each for each in state.worker_requests if each.is_for_tasks)
-            sizes += [each.resources for each in remote if is_own(each.env)]
-            sizes += [grant.amounts for worker, grant in running.items() if not worker.blocked]
+        blocked = {worker.process for worker in running if worker.blocked}
+        can_start = blocked and not claim.parts and state.resources.fits(claim.needs)
+        if can_start and blocked - {client for client, _number in state.classes}:
+            return False  # A task without children may be waiting for this very actor.
+        waiting = (*keys, *(each.scheduling_key for each in state.lease_requests))
+        remote = (each for each in state.worker_requests if each.is_for_tasks)
+        sizes = [
+            *(key.amounts for key in waiting if is_own(key.env)),
+            *(each.resources for each in remote if is_own(each.env)),
+            *(grant.amounts for worker, grant in running.items() if not worker.blocked),
+        ]
         for amounts in {tuple(each.items()): each for each in sizes}.values():
             if not claim.holds.keys().isdisjoint(amounts) and self.holders.can_fit(amounts):
                 parts = [*(claim.parts or (claim.holds,)), amounts]

@@ -13,7 +13,8 @@ DRF alone would starve two kinds of claims:
   over often enough, it is *overdue* and goes first (aging).
 
 A reservation leaves resources idle. A claim therefore holds back its own job only once it is
-overdue, and reserves nothing unless the end of running tasks will let it fit (holders.py).
+overdue, and reserves nothing unless the end of running tasks will let it fit (holders.py). Work
+that is much shorter than those tasks passes it too (backfilling), because that delays it little.
 """
 
 from __future__ import annotations
@@ -29,6 +30,10 @@ from ..processes.jobs import Environment
 from ..resources.bundles import group_of, is_cpu, without_group
 from ..resources.node_resources import ResourceSet
 from .holders import Account, Holders
+
+_BACKFILL_TASKS, _REPORT_DELAY_S = 8, 0.05
+"""A job's tasks pass its own reservation while that awaits a task of this many times their length.
+"""
 
 
 class Claim(Struct, eq=False):
@@ -49,6 +54,8 @@ class Claim(Struct, eq=False):
     """The single bundles, if `needs` is their sum."""
     count: int = 1
     """The number of starts that the work could use. It is 0 while the work waits for memory."""
+    task_s: float = inf
+    """The measured duration of its tasks, if this node knows it."""
     requester: bytes = b""
     """The other node that asks, or b""."""
     is_lasting: bool = False
@@ -117,12 +124,15 @@ class Allotment:
         self._held = holders.by_account() if len(queues) > 1 else None
         heap = [self._rank(queue[0]) for queue in queues.values()]
         heapq.heapify(heap)
-        while heap:
+        while len(heap) > 1:
             queue = queues[heapq.heappop(heap)[-1]]
             if not (queue[0].count and self._offer(queue[0])):
                 queue.popleft()
             if queue:
                 heapq.heappush(heap, self._rank(queue[0]))
+        for claim in queues[heap[0][-1]] if heap else ():  # The last job has no rival.
+            while claim.count and self._offer(claim):
+                pass
 
     def _rank(self, claim: Claim) -> tuple[int, float, int, Account]:
         precedence, account, share = claim.precedence, claim.account, 0.0
@@ -167,8 +177,10 @@ class Allotment:
             if name in later.holds
         ):
             return False
-        if not holders.fits_soon(first.needs, first.parts):
-            first.is_reserving = False
+        age_max_s = holders.patience_s(later.job)
+        if first.job == later.job:
+            age_max_s = min(age_max_s, _BACKFILL_TASKS * later.task_s + _REPORT_DELAY_S)
+        if not holders.fits_soon(first.needs, first.parts, age_max_s):
             return False
         may_be_awaited = later.is_nested or later.is_recovery
         if may_be_awaited and not holders.fits_without_parents(first.needs, first.parts):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from math import inf
 
 from ..processes.jobs import job_of
 from ..resources.bundles import group_of
@@ -34,10 +35,13 @@ class Holders:
         self._patience_s: dict[str, float] = {}
         """By job, if it is more than PATIENCE_S."""
 
+    def patience_s(self, job: str) -> float:
+        return self._patience_s.get(job, PATIENCE_S)
+
     def task_ended(self, worker: WorkerState) -> None:
         """Learn from the duration of the task that a worker has just ended."""
         job, patience_s = job_of(worker.env), 2 * (self._state.now - worker.awaited_since)
-        if patience_s > self._patience_s.get(job, PATIENCE_S):
+        if patience_s > self.patience_s(job):
             self._patience_s[job] = patience_s
 
     def forget_jobs(self) -> None:
@@ -83,9 +87,13 @@ class Holders:
         """Return whether work fits beside the actors and bundles. `parts` add up to `needs`."""
         return self._fits_without(self.tasks().values(), needs, parts)
 
-    def fits_soon(self, needs: _Amounts, parts: Sequence[_Amounts] = ()) -> bool:
-        """Like can_fit(), but without the resources of the tasks that may never end."""
-        return self._fits_without(self._ending().values(), needs, parts)
+    def fits_soon(
+        self, needs: _Amounts, parts: Sequence[_Amounts] = (), age_max_s: float = inf
+    ) -> bool:
+        """Like can_fit(), but beside the tasks that may never end, or are older than `age_max_s`."""
+        oldest = self._state.now - age_max_s
+        grants = (grant for each, grant in self._ending().items() if each.awaited_since > oldest)
+        return self._fits_without(grants, needs, parts)
 
     def fits_without_parents(self, needs: _Amounts, parts: Sequence[_Amounts] = ()) -> bool:
         """Like fits_soon(), but also without those of the tasks that may wait for other tasks."""

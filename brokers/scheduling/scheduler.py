@@ -502,7 +502,11 @@ class Scheduler:
 
     def request_worker(self, request: WorkerRequest) -> None:
         """Queue an actor's request for a worker and resources, or refuse it if it is infeasible."""
-        request.requested_at = self.state.now
+        queued = (*self.queues.next_keys(), *(each.scheduling_key for each in self.leases.waiting))
+        request.follows_tasks = any(
+            job_of(key.env) == job_of(request.env) and key.amounts.keys() & request.resources
+            for key in queued
+        )
         if request.actor in self.kept_grants.by_name:
             self._return_to_kept(request)
         if request.where is not ANYWHERE:

@@ -78,6 +78,8 @@ _WORKER_START_S = 5.0
 _STARVED_S = 0.25
 """Work that has waited this long for a preferred node may run on any node. Work that has waited
 this long here no longer prefers this node."""
+_SECOND_CHOICE_S = 1.0
+"""After this long, work waits at one more node, because the first may have long tasks."""
 _RECOVERY_WAIT_S = 2.0
 """Recovery work that has waited this long for local resources may queue at another node. The holder
 of the resources there may be blocked on it, which permits overcommit."""
@@ -676,6 +678,7 @@ class Spillback:
         table, kind = self.table, demand.kind
         if not (nodes := self._worth_waiting_for(demand, now)):
             return
+        count += now - self._waiting_since[demand.name] > _SECOND_CHOICE_S
         asked = {r.node for r in self.requests.values() if r.is_waiting and r.demand.kind == kind}
         avoid = set(table.candidates) - nodes | asked | self._refusing_nodes(now)
         request = demand.key.where.request(demand.placement)

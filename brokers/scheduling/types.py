@@ -559,7 +559,8 @@ class WorkerRequest(Struct):
     """See SchedulingKey."""
     is_restart: bool = False
     """The actor is restarting, so it does not yield to queued tasks."""
-    requested_at: float = 0.0
+    follows_tasks: bool = True
+    """Tasks of its job were queued when the actor came. Another node does not say that."""
     name: str = ""
     """The actor's name, from which SPREAD derives the node of a shard."""
     is_for_tasks: bool = False

@@ -77,7 +77,7 @@ class DeadlockMonitor:
         holders = [
             deadlock.ResourceHolder(
                 worker.grant.amounts,
-                is_actor=not worker.pooled and worker_id not in ending,
+                is_actor=worker.hosts_actors and worker_id not in ending,
                 is_blocked=worker.blocked,
             )
             for worker_id, worker in node.scheduler.workers.items()
@@ -171,7 +171,7 @@ class DeadlockMonitor:
         return any(
             worker.grant is not None and worker.grant.amounts.get(name)
             for worker in self._node.scheduler.workers.values()
-            if not worker.pooled
+            if worker.hosts_actors
             for name in names
         )
 

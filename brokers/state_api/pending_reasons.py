@@ -312,8 +312,9 @@ def _holders(node: Node, short: list[str]) -> tuple[str, list[list[bytes]]]:
     for kept in node.scheduler.kept_grants.by_name.values():
         if kept.grant is not None and any(map(kept.grant.amounts.get, short)):
             names["a restarting actor"] += 1
-    if any(map(node.scheduler.claims.reserved.get, short)):
-        names["the reservation of a larger request"] = 1
+    for claim in node.scheduler.claims.by_name.values():
+        if claim.is_reserving and any(map(claim.needs.get, short)):
+            names[f"the reservation for a larger request of job {claim.job or 'unknown'}"] += 1
     if groups := reserving_groups(node, short):
         names["a placement group"] = groups
     if not names:

@@ -34,7 +34,7 @@ SHARING = (
     Fault(
         "sharing: a claim that never fits reserves",
         "brokers/scheduling/fair_share.py",
-        "if not holders.fits_soon(first.needs, first.parts):",
+        "if not holders.fits_soon(first.needs, first.parts, age_max_s):",
         "if False:",
         "tests/sim/test_sharing.py -k cannot_fit",
     ),
@@ -69,7 +69,7 @@ SHARING = (
     Fault(
         "sharing: actors shut out earlier tasks",
         "brokers/scheduling/claims.py",
-        "if not claim.holds or not (sizes or since == inf):",
+        "if not claim.holds:",
         "if True:",
         "tests/sim/test_sharing.py -k shut_out",
     ),

@@ -275,3 +275,24 @@ def test_two_groups_that_each_need_all_nodes_do_not_deadlock(cluster, place):
     start_sweep(cluster, sweeper)
     jobs = [cluster.run(node, lambda: remove_placement_group(group(3, 3))) for node in askers]
     assert completions_until(cluster, lambda: [*map(cluster.result, jobs)])[0] <= 160
+
+
+@scenario
+def test_a_pool_of_actors_does_not_shut_out_the_second_stage_of_earlier_tasks(cluster):
+    with cluster.driver(cluster.start(2)):
+        refs = [trial.remote(each, 0.5) for each in submit("first", 0.5, count=10)]
+        advance(cluster, "first", 2)
+        actors = [Service.options(num_cpus=1).remote() for _ in range(2)]
+        zray.get(refs + [each.pid.remote() for each in actors], timeout=30)
+
+
+@combinations("slow, kind", [0, 1], ["task", "group"])
+@scenario
+def test_a_request_does_not_stay_at_a_node_with_long_tasks(cluster, slow, kind):
+    *nodes, laptop = two_nodes(cluster, *PLACES, cpus=2)
+    start_sweep(cluster, nodes[1 - slow], seconds=0.5, **programs.near(nodes[1 - slow], soft=False))
+    long = trial.options(num_cpus=2, **programs.near(nodes[slow], soft=False))
+    cluster.run(nodes[slow], lambda: zray.get([long.remote("long", each) for each in (8, 99)]))
+    advance(cluster, "long", 1)
+    with cluster.driver(laptop):
+        assert completions_until(cluster, lambda: {"task": task, "group": group}[kind](2))[0] < 20

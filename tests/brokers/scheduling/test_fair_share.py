@@ -175,3 +175,18 @@ def test_a_restart_gets_the_same_gpu_after_the_last_process_has_ended():
     node.completions_until_start(b"actor")
     assert node.actors[b"actor"].grant.gpu_ids == first.grant.gpu_ids
     assert not node.starts[rival]
+
+
+@pytest.mark.parametrize(("job", "lost_s"), [("a", 1), ("c", 6)])
+def test_short_tasks_backfill_while_a_reservation_awaits_a_long_one(job, lost_s):
+    node = Node(CPU=4)
+    node.submit("a", count=1, seconds=100, CPU=1)
+    node.run(150)
+    node.submit("a", count=1, seconds=50, CPU=1)
+    node.run(0.5)
+    large = node.submit("a" if job == "a" else "b", count=1, CPU=4)
+    small = node.submit(job, seconds=0.2, CPU=1)
+    node.run(20)
+    assert node.busy_s[small] > 3 * (20 - lost_s)
+    node.completions_until_start(large)
+    assert node.starts[small] < 1500
