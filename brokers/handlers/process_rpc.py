@@ -330,6 +330,7 @@ def _unpinned(node: Node, process: Process, rpc: messages.Unpinned) -> None:
 
 @_handles(messages.Blocked)
 def _blocked(node: Node, process: Process, _rpc: messages.Blocked) -> None:
+    node.scheduler.state.now = node.loop.now
     node.scheduler.blocked(process.process_id)
 
 

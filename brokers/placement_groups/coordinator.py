@@ -45,8 +45,8 @@ _SEEDS = 8
 and succeed for another."""
 
 _STAY_S, _STAY_FACTOR = 2.0, 4
-"""A group waits this long at busy nodes before it tries others. The time grows with each move, until
-it outlasts their tasks."""
+"""A group waits this long at busy nodes before it tries others. The time grows with each move,
+until it outlasts their tasks."""
 
 _RETRY_S = 0.02
 """The first backoff before a new plan after a node has refused."""

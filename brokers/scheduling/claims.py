@@ -17,18 +17,21 @@ from msgspec import Struct
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 from ..processes.jobs import Environment, job_of
+from ..resources.node_resources import Grant
 from .exiting_workers import ExitingWorkers
 from .fair_share import Allotment, Claim
 from .feasibility import Feasibility
 from .holders import Holders
 from .state import SchedulerState
-from .types import SchedulingKey, WorkerRequest
+from .types import SchedulingKey, WorkerRequest, WorkerState
 
 OVERDUE_ROUNDS = 16
 """A claim is overdue after its own job has passed it this often for each CPU. A reservation wastes
 about half a round, so a job that is alone loses about 3 % to its larger tasks."""
 _OTHER_JOB_WEIGHT = 4
 """A start of another job counts this many times."""
+_IN_TRANSIT_S = 0.25
+"""The children of a blocked task, and the tasks behind it, reach the queue within this time."""
 _WORKER_START_S = 1.0
 """Resources stay idle this long for a worker that starts. Packages may take minutes to install."""
 
@@ -102,7 +105,8 @@ class Claims:
             yield claim
         has_memory = not (state.memory_is_low and feasibility.memory_blocks_requests())
         for claim in self._collect_requests(keys):
-            claim.count = int(has_memory)
+            workers = self._workers_of(claim.job) if claim.is_yielding else ()
+            claim.count = int(has_memory and not any(map(self._has_just_blocked, workers)))
             yield claim
         yield from self._collect_bundles(keys)
 
@@ -169,30 +173,42 @@ class Claims:
         arguments.
         """
         state = self._state
-
-        def is_own(env: Environment) -> bool:
-            return claim.job in ("", job_of(env))  # The job of a detached group may be unknown.
-
         if not claim.holds:
             return False
-        running = {each: grant for each, grant in self.holders.tasks().items() if is_own(each.env)}
-        blocked = {worker.process for worker in running if worker.blocked}
-        can_start = blocked and not claim.parts and state.resources.fits(claim.needs)
-        if can_start and blocked - {client for client, _number in state.classes}:
-            return False  # A task without children may be waiting for this very actor.
-        waiting = (*keys, *(each.scheduling_key for each in state.lease_requests))
-        remote = (each for each in state.worker_requests if each.is_for_tasks)
-        sizes = [
-            *(key.amounts for key in waiting if is_own(key.env)),
-            *(each.resources for each in remote if is_own(each.env)),
-            *(grant.amounts for worker, grant in running.items() if not worker.blocked),
-        ]
+        if not claim.parts and state.resources.fits(claim.needs):
+            blocked = {each.process for each in self._workers_of(claim.job) if each.blocked}
+            if blocked and blocked - {client for client, _number in state.classes}:
+                return False  # A task without children may be waiting for this very actor.
+        sizes = self.task_sizes(claim.job, keys)
         for amounts in {tuple(each.items()): each for each in sizes}.values():
             if not claim.holds.keys().isdisjoint(amounts) and self.holders.can_fit(amounts):
                 parts = [*(claim.parts or (claim.holds,)), amounts]
                 if not self.holders.can_fit(Counter(claim.holds) + Counter(amounts), parts):
                     return True
         return False
+
+    def task_sizes(self, job: str, keys: list[SchedulingKey]) -> list[Mapping[str, int]]:
+        """Return the amounts of a job's waiting and running tasks."""
+        state = self._state
+        waiting = (*keys, *(each.scheduling_key for each in state.lease_requests))
+        remote = (each for each in state.worker_requests if each.is_for_tasks)
+        return [
+            *(key.amounts for key in waiting if _is_of(job, key.env)),
+            *(each.resources for each in remote if _is_of(job, each.env)),
+            *(
+                grant.amounts
+                for worker, grant in self._workers_of(job).items()
+                if not worker.blocked or self._has_just_blocked(worker)
+            ),
+        ]
+
+    def _workers_of(self, job: str) -> dict[WorkerState, Grant]:
+        return {
+            each: grant for each, grant in self.holders.tasks().items() if _is_of(job, each.env)
+        }
+
+    def _has_just_blocked(self, worker: WorkerState) -> bool:
+        return worker.blocked and self._state.now - worker.blocked_at < _IN_TRANSIT_S
 
     def serve_bundles(self) -> None:
         """Settle the bundle requests that have their turn, or that cannot fit any more."""
@@ -284,3 +300,7 @@ class Claims:
             for name, units in () if claim.is_stalled else claim.holds.items():
                 left[name] -= units * self._state.allowances[claim.name]
         return all(units <= left[name] for name, units in amounts.items())
+
+
+def _is_of(job: str, env: Environment) -> bool:
+    return job in ("", job_of(env))  # The job of a detached group may be unknown.

@@ -53,7 +53,7 @@ class Claim(Struct, eq=False):
     parts: Sequence[Mapping[str, int]] = ()
     """The single bundles, if `needs` is their sum."""
     count: int = 1
-    """The number of starts that the work could use. It is 0 while the work waits for memory."""
+    """The number of starts that the work could use. It is 0 while something else stops it."""
     task_s: float = inf
     """The measured duration of its tasks, if this node knows it."""
     requester: bytes = b""

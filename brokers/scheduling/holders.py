@@ -90,7 +90,7 @@ class Holders:
     def fits_soon(
         self, needs: _Amounts, parts: Sequence[_Amounts] = (), age_max_s: float = inf
     ) -> bool:
-        """Like can_fit(), but beside the tasks that may never end, or are older than `age_max_s`."""
+        """Like can_fit(), but beside the tasks that may never end or exceed `age_max_s`."""
         oldest = self._state.now - age_max_s
         grants = (grant for each, grant in self._ending().items() if each.awaited_since > oldest)
         return self._fits_without(grants, needs, parts)

@@ -502,10 +502,9 @@ class Scheduler:
 
     def request_worker(self, request: WorkerRequest) -> None:
         """Queue an actor's request for a worker and resources, or refuse it if it is infeasible."""
-        queued = (*self.queues.next_keys(), *(each.scheduling_key for each in self.leases.waiting))
-        request.follows_tasks = any(
-            job_of(key.env) == job_of(request.env) and key.amounts.keys() & request.resources
-            for key in queued
+        request.follows_tasks = bool(request.resources) and any(
+            not request.resources.keys().isdisjoint(amounts)
+            for amounts in self.claims.task_sizes(job_of(request.env), self.queues.next_keys())
         )
         if request.actor in self.kept_grants.by_name:
             self._return_to_kept(request)

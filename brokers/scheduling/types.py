@@ -560,7 +560,7 @@ class WorkerRequest(Struct):
     is_restart: bool = False
     """The actor is restarting, so it does not yield to queued tasks."""
     follows_tasks: bool = True
-    """Tasks of its job were queued when the actor came. Another node does not say that."""
+    """Tasks of its job were here when the actor came. Another node does not say that."""
     name: str = ""
     """The actor's name, from which SPREAD derives the node of a shard."""
     is_for_tasks: bool = False
