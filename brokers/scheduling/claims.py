@@ -21,7 +21,7 @@ from ..resources.node_resources import Grant
 from .exiting_workers import ExitingWorkers
 from .fair_share import Allotment, Claim
 from .feasibility import Feasibility
-from .holders import Holders
+from .holders import PATIENCE_S, Holders
 from .state import SchedulerState
 from .types import SchedulingKey, WorkerRequest, WorkerState
 
@@ -105,7 +105,9 @@ class Claims:
             yield claim
         has_memory = not (state.memory_is_low and feasibility.memory_blocks_requests())
         for claim in self._collect_requests(keys):
-            workers = self._workers_of(claim.job) if claim.is_yielding else ()
+            # A task that polls for the actor blocks again and again, but starts nothing.
+            is_advancing = state.now - max(claim.since, claim.yielded_at) < PATIENCE_S
+            workers = self._workers_of(claim.job) if claim.is_yielding and is_advancing else ()
             claim.count = int(has_memory and not any(map(self._has_just_blocked, workers)))
             yield claim
         yield from self._collect_bundles(keys)
@@ -252,6 +254,8 @@ class Claims:
             claim.can_fit = None if winner.is_lasting else claim.can_fit
             if winner.is_overdue and claim.job == winner.job and claim.turn > winner.turn:
                 claim.passed, claim.is_overdue = 0, False  # Many claims must not defeat DRF.
+            if claim.job == winner.job:
+                claim.yielded_at = self._state.now
             claim.passed += 1 if claim.job == winner.job else _OTHER_JOB_WEIGHT
             if claim.passed >= self._overdue_after and not claim.is_overdue:
                 claim.passed, claim.is_overdue = 0, not self.is_served(claim)

@@ -72,6 +72,8 @@ class Claim(Struct, eq=False):
     is_overdue: bool = False
     passed: int = 0
     """The weighted number of starts that have taken resources which the claim needs."""
+    yielded_at: float = 0.0
+    """The time of the last such start of its own job."""
     allotted_at: float = inf
     """The time since which the claim has lacked only a worker."""
     can_fit: bool | None = None

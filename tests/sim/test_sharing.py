@@ -296,3 +296,16 @@ def test_a_request_does_not_stay_at_a_node_with_long_tasks(cluster, slow, kind):
     advance(cluster, "long", 1)
     with cluster.driver(laptop):
         assert completions_until(cluster, lambda: {"task": task, "group": group}[kind](2))[0] < 20
+
+
+@scenario
+def test_a_task_that_polls_for_its_own_pool_of_actors_gets_it(cluster):
+    def train():
+        task(1)
+        actors = [Service.options(num_cpus=1).remote() for _ in range(2)]
+        refs = [each.pid.remote() for each in actors]
+        while zray.wait(refs, num_returns=2, timeout=0.1)[1]:
+            pass
+
+    with cluster.driver(cluster.start(2)):
+        zray.get(programs.call.options(num_cpus=1).remote(train), timeout=10)
