@@ -49,6 +49,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.host import node_directory
+from zray.host.paths import inode_of
 from zray.host.resources import has_spare_cpus
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.endpoints import LISTENER_SUFFIX
@@ -646,6 +647,7 @@ class Node:
         self.objects.process_joined(process_id)
         if role == "driver" and self.role is not Role.NODE and self.cluster is not None:
             welcome["member"] = details["member"] = self.cluster.key_list_sharing.own_member
+            details["cwd_inode"] = inode_of(details.get("cwd"))
         descriptors = self.store.segment.fds()
         welcome |= {
             "secret": self.secret,

@@ -18,6 +18,7 @@ from zray.client.core_worker import CoreWorker
 from zray.client.handover import BRIEF_S, Ending
 from zray.errors import RuntimeEnvSetupError
 from zray.host.descendants import tag_descendants
+from zray.host.paths import inode_of
 from zray.net.retry import start_thread
 from zray.protocol import messages, version
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX
@@ -191,7 +192,8 @@ class WorkerProcess(ExecutionContext):
         os.environ["ZRAY_JOB_ID"] = job["job"]
         self.runtime.job.script_modules = job.get("script_modules")
         self.runtime.job.namespace = job["namespace"]
-        self.runtime.job.member, self.runtime.job.cwd = job.get("member", ""), job["cwd"]
+        self.runtime.job.member, inode = job.get("member", ""), job.get("cwd_inode")
+        self.runtime.job.shares_cwd = bool(inode) and inode == inode_of(job["cwd"])
         self.runtime.error_log.is_enabled = job.get("errors", True)
 
     def run_exit_functions(self) -> None:

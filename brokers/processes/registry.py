@@ -121,7 +121,7 @@ class Processes:
             "errors": process.details.get("errors", True),
         }
         if member := process.details.get("member"):
-            self.jobs[job]["member"] = member
+            self.jobs[job] |= {"member": member, "cwd_inode": process.details.get("cwd_inode")}
 
     def forget_jobs(self, living: set[str]) -> None:
         """Forget all jobs except those in `living` and those of connected drivers."""

@@ -116,6 +116,10 @@ def test_members_have_separate_directories_without_a_writable_home(hosts):
         "3",
         "2",
     ]
+    # The head has a folder with the path of their working directories.
+    same_path = script(COUNTER, in_task.replace("bank", "new"))
+    assert [each.python(same_path).wait() for each in (ann, bob)] == ["1", "1"]
+    assert count(bob, "new").endswith("\n2")
 
 
 @pytest.mark.long

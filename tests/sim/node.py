@@ -104,7 +104,7 @@ class Stream:
 class SimPeers:
     """A process's direct channels. Like ZeroMQ, it drops messages to unconnected peers."""
 
-    backlog_bytes = 0
+    backlog_bytes, unsent_bytes = 0, ()
     """A message is in the simulated network as soon as it is sent."""
 
     def __init__(

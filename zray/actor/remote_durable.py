@@ -22,7 +22,7 @@ from typing import Any
 from zray import errors
 from zray.client import global_state
 from zray.host import state_directory
-from zray.host.paths import from_portable, temporary_directories
+from zray.host.paths import temporary_directories
 from zray.host.state_directory import machine_id
 from zray.journal import durable_directory, durable_site
 from zray.journal.durable_placement import (
@@ -143,8 +143,7 @@ def _member_of(name: str) -> str:
 def is_member_directory(name: str) -> bool:
     """Return whether this worker means a member's directory, because it lacks its driver's."""
     runtime = global_state.runtime()
-    cwd = runtime.job.cwd
-    has_cwd = cwd and os.path.isdir(from_portable(cwd)) and not _has_working_dir()
+    has_cwd = runtime.job.shares_cwd and not _has_working_dir()
     return runtime.connection.role != "driver" and bool(_member_of(name)) and not has_cwd
 
 

@@ -18,8 +18,8 @@ class JobState:
         self.namespace = ""
         self.member = ""
         """The member whose key the job's driver presents, if that is a remote driver."""
-        self.cwd: str | None = None
-        """In a worker, the driver's working directory as to_portable() writes it."""
+        self.shares_cwd = False
+        """This worker sees its remote driver's working directory, and not just an equal path."""
         self.env_vars: dict[str, str] = {}
         """The runtime_env that submitted tasks and actors inherit, as environment variables."""
         self.script_modules: Sequence[Any] | None = None

@@ -66,6 +66,14 @@ def journal_directory(directory: str) -> str:
     return os.path.realpath(link) if os.path.islink(link) else directory
 
 
+def inode_of(portable: str | None) -> int:
+    """Return a path's inode number, or 0. Machines that share a file system see the same one."""
+    try:
+        return os.stat(from_portable(portable or "")).st_ino
+    except OSError:
+        return 0
+
+
 def import_paths() -> dict[str, Any]:
     """Return the import path and working directory that this program's workers should use."""
     try:
