@@ -302,6 +302,8 @@ class Executor(concurrent.futures.Executor):
     def _in_flight_limit(self) -> int:
         """Return the limit on submitted calls. Those without a free CPU wait at the nodes."""
         limit, window = self._limit, self._window
+        if limit == 1:
+            return 1  # One worker runs its calls in order, and tasks may overtake each other.
         return window.count if limit is None or limit >= window.slots else limit
 
     def _submit_task(self, call: _Call) -> None:
