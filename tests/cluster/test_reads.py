@@ -56,7 +56,8 @@ def test_only_a_change_of_a_large_state_is_written(node, tmp_path, cls, is_key):
     for _ in range(2):
         zray.get([each.train.remote() for each in models])
     before = records(tmp_path / "data")
-    assert {x[-1] for x in zray.get([each.read.remote() for each in models * 5])} == {2}
+    # The commit watchdog writes a snapshot if pipelined calls hold a reply for too long.
+    assert {zray.get(each.read.remote())[-1] for each in models * 5} == {2}
     has_grown = records(tmp_path / "data") != before
     assert not has_grown
     worker.kill()
