@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import sys
 import time
 from collections.abc import Callable, Generator
 from functools import partial
@@ -203,8 +204,9 @@ def _space_waiter(context: ExecutionContext, instance: Instance) -> Callable[[OS
             raise error
         if not is_reported:
             is_reported = True
-            error.add_note(f"{instance.description} waits until its disk has space: free some.")
-            context.report_failure(instance.class_name, error)
+            context.events.record_error(error, instance.class_name)
+            text = f"{instance.description} waits until its disk has space ({error.strerror})"
+            print(f"zray: {text}: free some.", file=sys.stderr)
         name, instance.running.name = instance.running.name, _DISK_FULL_STATUS
         time.sleep(_DISK_FULL_RETRY_S)
         instance.running.name = name

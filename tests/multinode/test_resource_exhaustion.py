@@ -199,6 +199,8 @@ def test_durable_actors_and_keys_outlast_a_full_disk(
         refs = [keys[key].add.remote(page) for key in range(1, 41)]
         refs += [one.add.remote(page) for _ in range(5)]
         wait_until(lambda: "waits until its disk has space" in output(), 20)
+        assert "Traceback" not in output()
+        assert "is full" in str(state.ask("status")["problems"])
         zray.kill(one, no_restart=False)
         assert zray.wait([refs[39], refs[-1]], timeout=1)[0] == []
         filler.unlink()
