@@ -154,7 +154,7 @@ class Forker:
     def _fail_fork(self, request: ForkRequest | None) -> None:
         """Report a fork whose outcome is unknown as failed. The node rejects such a worker."""
         if request is not None:
-            self._forked(request, -errno.EAGAIN)
+            self._forked(request, -errno.ECHILD)
 
     def _forked(self, request: ForkRequest, pid: int) -> None:
         del self._unforked[request.process]

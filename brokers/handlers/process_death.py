@@ -8,6 +8,7 @@ state machines and the other processes. A remote worker needs only announce_deat
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import signal
 from functools import partial
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
     from ..node import Node
     from ..processes.registry import Process
     from ..processes.worker_pool import WorkerProcess
+
+_log = logging.getLogger(__name__)
 
 DRIVER_ENDED = "its driver has ended"
 
@@ -121,8 +124,14 @@ def _record_failed_start(
 ) -> None:
     # An external kill -9 does not show that workers fail to start.
     state.blameless = worker.status == signal.SIGKILL  # It never dumps core.
-    if not (state.blameless or worker.fork_error):
-        node.workers.failed_starts.died(worker.env, reason)
+    if state.blameless:
+        return
+    failed_starts = node.workers.failed_starts
+    if reason != failed_starts.last_reason or not node.scheduler.failed_starts:
+        _log.warning(f"a worker failed to start: {reason}")
+    failed_starts.last_reason = reason
+    if not worker.fork_error:
+        failed_starts.died(worker.env, reason)
 
 
 def _is_last_driver(node: Node, process_id: bytes) -> bool:

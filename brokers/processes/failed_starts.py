@@ -24,6 +24,8 @@ class FailedStarts:
 
     def __init__(self) -> None:
         self._deaths: dict[Environment, _Deaths] = {}
+        self.last_reason = ""
+        """The cause of the latest failed start in any environment, failed forks included."""
 
     def died(self, env: Environment, reason: str) -> None:
         before = self._deaths.get(env)
@@ -31,6 +33,9 @@ class FailedStarts:
 
     def started(self) -> None:
         self._deaths.clear()
+
+    def describe(self, count: int) -> str:
+        return f"{count} workers in a row failed to start, and the last one: {self.last_reason}"
 
     def exec_error(self, env: Environment) -> str:
         """Return why the next worker must not start a new interpreter, or "" if it may."""

@@ -31,6 +31,7 @@ from .failed_starts import FailedStarts
 from .zygote_process import NoProcess, NoZygote, Zygote
 
 _FROM_ZYGOTE = Decoder(kinds_of(messages.FromZygote))
+_PROCESS_LIMIT = "the node is at its limit of processes and threads (`ulimit -u` or pids.max)"
 _LINE_BYTES_MAX = knobs.tunes(64 * 1024)
 """The size of one read of a worker's output. A longer line is forwarded in parts."""
 _LAST_LINE_MAX = knobs.counts(300)
@@ -242,7 +243,7 @@ class WorkerPool:
             worker = self.by_process.get(process) or next(forgotten, None)
             if worker is not None and pid < 0:
                 self._with_processes.discard(process)
-                worker.fork_error = os.strerror(-pid)
+                worker.fork_error = _PROCESS_LIMIT if -pid == errno.EAGAIN else os.strerror(-pid)
                 self.exited.append(worker)
             elif worker is not None:
                 worker.pid = pid

@@ -150,7 +150,7 @@ def _work(node: Node) -> Iterator[str]:
         yield f"{counts['pending_actors']} actors wait for resources"
     yield from _crash_loops(node)
     if scheduler.failed_starts > 1 and node.loop.now < scheduler.next_fork_at + RECENT_S:
-        yield f"the last {scheduler.failed_starts} workers died while they started: see node.log"
+        yield node.workers.failed_starts.describe(scheduler.failed_starts)
     for worker_id, worker in scheduler.workers.items():
         late = worker.outstanding and node.loop.now - worker.reported_at > _STUCK_S
         if late and node.workers.is_stopped(worker_id):

@@ -275,10 +275,7 @@ def _remote_options(
 def _startup_reason(node: Node) -> str:
     scheduler = node.scheduler
     if scheduler.failed_starts:
-        return (
-            f"the last {scheduler.failed_starts} workers died while they started: see"
-            " `zray-node logs --node`"
-        )
+        return node.workers.failed_starts.describe(scheduler.failed_starts)
     starting = sum(scheduler.forking.values())
     if any(setup_timeout_s(dict(env)) for env in scheduler.forking):
         return (

@@ -1,14 +1,17 @@
 """Tests nodes that can start no thread or process, because a job has used up their limit."""
 
 import errno
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 import zray
 from tests.leases import DEFAULT_LEASE_S
+from tests.waiting import wait_until
 from zray.brokers.gcs_client.process import GcsProcess
 from zray.testing import Cluster
+from zray.util import state
 
 pytestmark = pytest.mark.slow
 
@@ -45,3 +48,21 @@ def test_the_gcs_starts_once_a_process_is_free(tmp_path_factory, monkeypatch):
         gcs.tick(now)
         assert gcs.starts == starts
     gcs.stop()
+
+
+class Idle:
+    pass
+
+
+def test_status_why_and_the_log_name_the_limit(faults):
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
+        node = cluster.add_node(num_cpus=1)
+        with zray.init(cluster.address):
+            with faults.failing("fork", error=errno.EAGAIN, program="actors zygote"):
+                late = zray.remote(runtime_env={"env_vars": {"A": "1"}})(lambda: 1).remote()
+                wait_until(lambda: "ulimit -u" in str(state.ask("status")["problems"]))
+                assert "ulimit -u" in str(state.why(late))
+                actor = zray.remote(num_cpus=0, runtime_env={"env_vars": {"A": "2"}})(Idle).remote()
+                wait_until(lambda: "ulimit -u" in str(state.why(actor)))
+                assert "ulimit -u" in Path(node.directory, "node.log").read_text()
+            assert zray.get(late, timeout=20) == 1
