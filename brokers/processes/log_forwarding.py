@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING
 
 from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
-from zray.protocol.limits import GOODBYE_TIMEOUT_S, OUTPUT_BACKLOG_BYTES_MAX
+from zray.protocol.limits import OUTPUT_BACKLOG_BYTES_MAX
 from zray.protocol.log_lines import CONTROL_PREFIX, split
 
 from .log_rotation import OutputLog
 from .loop import Loop
 from .registry import Process
-from .remote_output import POLL_S, Line, RemoteOutput
+from .remote_output import IDLE_S, POLL_S, Line, RemoteOutput
 from .sender import ProcessSender
 from .worker_pool import WorkerProcess
 
@@ -120,6 +120,8 @@ class LogForwarder:
         self._remote = RemoteOutput(cluster)
 
     def _on_output(self, peer: NodeId, message: peer_messages.Output) -> None:
+        if self._remote is not None:
+            self._remote.on_lines(peer)
         suffix = f", node {peer.hex()[:8]}"
         lines = [(label + suffix, is_stderr, text) for label, is_stderr, text in message.lines]
         self.show(message.job, lines)
@@ -173,10 +175,13 @@ class LogForwarder:
 
     async def finish(self, driver: Process, loop: Loop) -> bool:
         """Send an exiting driver the rest of its job's output, and return the reply to GOODBYE."""
-        job, deadline = driver.process_id.hex(), loop.now + 0.9 * GOODBYE_TIMEOUT_S
+        job = driver.process_id.hex()
         self.flush()
         if self._remote is not None and driver.details.get("log", True):
-            await self._remote.fetch_rest(job)
+            for node in await self._remote.fetch_rest(job):
+                note = f"node {node.hex()[:8]} does not answer, so lines may be missing"
+                self.show(job, [("node", True, f"{note}: see its workers.log")])
+        deadline = loop.now + IDLE_S
         while driver.control_channel.outbound_bytes and loop.now < deadline:
             await loop.sleep(POLL_S)
         self.flush_repeats(job)

@@ -1,12 +1,14 @@
 """Sends printed lines to the nodes of their drivers, as output_window.py allows.
 
-Results overtake the lines that wait. The node of an exiting driver therefore asks for the rest.
+Results overtake the lines that wait. The node of an exiting driver therefore asks for the rest,
+and waits for it under an idle timeout.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from math import inf
 from typing import TYPE_CHECKING
 
 from zray.errors import ClusterError
@@ -16,7 +18,6 @@ from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import GOODBYE_TIMEOUT_S
 from zray.protocol.peer_messages import FlushOutput, Output, OutputAck, OutputProbe
 
-from .futures import gather
 from .loop import SWEEP_S
 from .output_window import CHUNK_BYTES, Chunk, OutputWindow
 
@@ -27,6 +28,10 @@ Line = tuple[str, bool, str]
 """The label of the worker, whether the line went to stderr, and the text."""
 
 POLL_S = 0.01
+IDLE_S = 0.9 * GOODBYE_TIMEOUT_S
+"""The node gives up before an exiting driver does, so that the driver learns what it has missed."""
+_RECENT_S = 4.0
+"""A node that has sent no line for this long is not asked for its queue."""
 
 
 class RemoteOutput:
@@ -36,7 +41,7 @@ class RemoteOutput:
         self._members, self._loop = cluster.members, cluster.node.loop
         self._windows: dict[str, OutputWindow] = {}
         """By job, while any of its lines is unacknowledged."""
-        self._probed_at: dict[NodeId, float] = {}
+        self._heard_at: dict[NodeId, float] = {}
         """The nodes that have sent lines lately. Only those can have more in a queue."""
         self._members.on_request(OutputProbe, self._on_probe)
         self._members.on_request(FlushOutput, self._on_flush)
@@ -82,9 +87,10 @@ class RemoteOutput:
         del self._windows[job]
 
     async def _on_flush(self, _peer: NodeId, message: FlushOutput) -> OutputAck:
-        deadline = self._loop.now + GOODBYE_TIMEOUT_S / 2
+        """Send the lines that are queued now. Later ones get one window, as they may never end."""
+        asked_at = self._loop.now
         while (window := self._windows.get(message.job)) is not None and window.queue:
-            if self._loop.now < deadline:
+            if window.queue[0].queued_at <= asked_at:
                 await self._loop.sleep(POLL_S)
             else:
                 self._transmit(message.job, window.take_last())
@@ -93,22 +99,33 @@ class RemoteOutput:
     # -- the node of the driver ------------------------------------------------------------------
 
     async def _on_probe(self, peer: NodeId, _message: OutputProbe) -> OutputAck:
-        self._probed_at[peer] = self._loop.now
+        self._heard_at[peer] = self._loop.now
         return OutputAck()
 
-    def _forget_silent(self) -> None:
-        oldest = self._loop.now - GOODBYE_TIMEOUT_S
-        self._probed_at = {node: at for node, at in self._probed_at.items() if at > oldest}
+    def on_lines(self, peer: NodeId) -> None:
+        """Restart the idle timeout of a node that uses flow control."""
+        if peer in self._heard_at:
+            self._heard_at[peer] = self._loop.now
 
-    async def fetch_rest(self, job: str) -> None:
-        """Wait until the other nodes have sent or counted the queued lines of a job."""
+    def _forget_silent(self) -> None:
+        oldest = self._loop.now - _RECENT_S
+        self._heard_at = {node: at for node, at in self._heard_at.items() if at > oldest}
+
+    async def fetch_rest(self, job: str) -> list[NodeId]:
+        """Wait for a job's queued lines while they arrive. Return the nodes that fell silent."""
+        waiting = dict.fromkeys(self._heard_at, self._loop.now)
+        self._heard_at.update(waiting)
 
         async def fetch(node: NodeId) -> None:
-            timeout_s = 0.9 * GOODBYE_TIMEOUT_S
             with contextlib.suppress(ClusterError):  # The lines are still in its workers.log.
-                await self._members.request(node, FlushOutput(job=job), OutputAck, timeout_s)
+                await self._members.request(node, FlushOutput(job=job), OutputAck)
+            del waiting[node]
 
-        await gather(*map(fetch, self._probed_at))
+        for node in list(waiting):
+            self._loop.spawn(fetch(node))
+        while any(self._heard_at.get(node, -inf) > self._loop.now - IDLE_S for node in waiting):
+            await self._loop.sleep(POLL_S)
+        return list(waiting)
 
 
 def _chunks(lines: list[Line]) -> Iterator[list[Line]]:

@@ -67,6 +67,8 @@ class Connection:
         self.control_handlers: dict[type[messages.Control], Callable[[Any], None]] = {
             messages.VersionChanged: self._on_version_changed
         }
+        self.control_count = 0
+        """The number of messages that the control channel has delivered."""
         self.closed = False
         self.node_died: str | None = None
         """Why the node is unreachable, once it is."""
@@ -145,6 +147,7 @@ class Connection:
         """Handle the messages on the control channel, and the node's death if it has ended."""
         received, is_open = self.control.drain()
         for packed in received:
+            self.control_count += 1
             message = _CONTROL.decode(packed)
             handler = self.control_handlers.get(type(message))
             if handler is not None:

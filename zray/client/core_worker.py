@@ -260,21 +260,27 @@ class CoreWorker:
         if self.slab is not None:
             self.slab.close()
         if not connection.closed or self.io_thread.is_alive() or not connection.transport.closed:
-            self._disconnect(node_ends)
+            try:
+                self._send_goodbye(node_ends)
+            finally:  # Ctrl-C may have ended the wait for output.
+                self._disconnect()
         if connection.node_died is not None:
             self.log_dropped_errors()
         else:
             self.sender.log_unhandled_errors()
             self.error_log.print_repeats()
 
-    def _disconnect(self, node_ends: bool) -> None:
-        connection, thread = self.connection, self.io_thread
+    def _send_goodbye(self, node_ends: bool) -> None:
+        connection = self.connection
         if connection.node_died is None and not connection.closed:
             if node_ends:
                 self.garbage.clear()
             with contextlib.suppress(OSError):
                 self.sender.flush()
                 self.rpc.send_goodbye(self.job.failed, self.job.is_exiting)
+
+    def _disconnect(self) -> None:
+        connection, thread = self.connection, self.io_thread
         connection.closed = True
         connection.wakeup.set()
         if thread.is_alive() and threading.current_thread() is not thread:

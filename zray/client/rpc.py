@@ -138,8 +138,10 @@ class RpcClient:
         if connection.role == "driver" and connection.rpc_lock.acquire(timeout=GOODBYE_TIMEOUT_S):
             try:
                 connection.rpc_stream.socket.settimeout(GOODBYE_TIMEOUT_S)
-                while request.reply is None and self._read_reply():
-                    pass
+                while request.reply is None:
+                    count = connection.control_count
+                    if not self._read_reply() and count == connection.control_count:
+                        break  # The I/O thread has received no output either.
             finally:
                 connection.rpc_lock.release()
 

@@ -201,8 +201,8 @@ this long while it tries to reach the GCS."""
 SHUTDOWN_GRACE_S = 2.0
 """The time that workers get to exit before they are sent SIGKILL."""
 
-GOODBYE_TIMEOUT_S = 4.0
-"""An exiting driver waits this long for the last output of its tasks."""
+GOODBYE_TIMEOUT_S = 2.0
+"""An exiting driver stops waiting for the output of its tasks if none arrives for this long."""
 
 RECONCILE_GRACE_S = 0.02
 """After a worker has died, a submitter waits this long for results in flight before it asks the
