@@ -1,4 +1,4 @@
-"""Mutants of dominant resource fairness, its reservations and the grants of restarts."""
+"""Mutants of dominant resource fairness, and of the handling of exhausted resources."""
 
 from tests.mutants.fault import Fault
 
@@ -100,5 +100,103 @@ SHARING = (
         "if not found and may_wait:",
         "if False:",
         "tests/sim/test_sharing.py -k another_job",
+    ),
+    Fault(
+        "exhaustion: a failed node exits with 0",
+        "brokers/node_process.py",
+        "int(_has_failed(node))",
+        "0",
+        "tests/cluster/test_cli.py -k prints_why",
+    ),
+    Fault(
+        "exhaustion: a failed node prints no cause",
+        "zray/cli/nodes.py",
+        "_report_failure(path, status) if status",
+        "1 if status",
+        "tests/cluster/test_cli.py -k prints_why",
+    ),
+    Fault(
+        "exhaustion: spilling takes the disk reserve",
+        "brokers/objects/spill.py",
+        "> free_bytes - reserve_bytes",
+        "> free_bytes",
+        "tests/brokers/objects/test_spill.py -k leave_the_reserve",
+    ),
+    Fault(
+        "exhaustion: lineage takes the disk reserve",
+        "brokers/lineage/job_logs.py",
+        "if unchecked > _CHECK_BYTES and job in self._logs:",
+        "if False:",
+        "tests/brokers/lineage/test_local_tables.py -k much_lineage",
+    ),
+    Fault(
+        "exhaustion: a durable journal does not wait for space",
+        "actors/recovery/components.py",
+        "durability.journal.on_full = on_full",
+        "durability.journal.on_full = lambda error: durability.abort(str(error))",
+        "tests/multinode/test_resource_exhaustion.py -k keys_outlast",
+    ),
+    Fault(
+        "exhaustion: a sync on a full disk ends the actor",
+        "actors/recovery/durability.py",
+        "if error.errno in DISK_FULL:  # NFS",
+        "if False:  # NFS",
+        "tests/faults/test_durable.py -k goes_on",
+    ),
+    Fault(
+        "exhaustion: a full database ends its shard",
+        "actors/keyed/database.py",
+        "if deferrable is not None and _is_disk_full(self._path, error):",
+        "if False:",
+        "tests/faults/test_journals.py -k database_that_cannot_grow",
+    ),
+    Fault(
+        "exhaustion: a leaking actor is spared",
+        "brokers/scheduling/oom_policy.py",
+        "if actor := self._excessive_actor(worker, sizes):",
+        "if actor := None:",
+        "tests/brokers/scheduling/test_oom_policy.py -k far_above",
+    ),
+    Fault(
+        "exhaustion: the error omits the largest process",
+        "brokers/scheduling/oom_policy.py",
+        "+ self.on_kill()",
+        "+ self.on_kill()[:0]",
+        "tests/multinode/test_resource_exhaustion.py -k has_the_memory",
+    ),
+    Fault(
+        "exhaustion: a worker keeps the OOM score of its node",
+        "actors/process/forker.py",
+        "_OOM_SCORE_STEP = 500",
+        "_OOM_SCORE_STEP = 0",
+        "tests/multinode/test_resource_exhaustion.py -k has_the_memory",
+    ),
+    Fault(
+        "exhaustion: the exit of a driver stops a node",
+        "brokers/handlers/process_death.py",
+        "if has_failed_often and _is_fault_of_node(worker, worker_state):",
+        "if has_failed_often:",
+        "tests/brokers/test_node_limits.py -k keep_dying",
+    ),
+    Fault(
+        "exhaustion: spilling needs a new thread",
+        "brokers/objects/spill_thread.py",
+        "except RuntimeError:",
+        "except ():",
+        "tests/faults/test_process_limit.py -k spare_thread",
+    ),
+    Fault(
+        "exhaustion: the zero-copy threads start late",
+        "zray/net/node_sockets.py",
+        "zmq.Frame(bytes(zmq.COPY_THRESHOLD), copy=False)",
+        "pass",
+        "tests/faults/test_process_limit.py -k spare_thread",
+    ),
+    Fault(
+        "exhaustion: a failed spawn of the GCS stops its node",
+        "brokers/gcs_client/process.py",
+        "except OSError as error:  # A job",
+        "except () as error:  # A job",
+        "tests/faults/test_process_limit.py -k process_is_free",
     ),
 )
