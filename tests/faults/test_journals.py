@@ -77,6 +77,9 @@ class Padded:
         self.padding = bytes(300_000)
         return self.count
 
+    def read(self) -> int:
+        return self.count
+
 
 REPLICATED: dict[str, Any] = {"durable": True, "survives": "node", "resources": {"there": 0.1}}
 
@@ -107,6 +110,8 @@ def test_durable_keys_outlast_a_database_that_cannot_grow(
     options: Any = REPLICATED | {"survives": survives}
     keys: Any = zray.KeyedActors(Padded, name="keys", shards=1, **options)
     assert zray.get(keys[0].add.remote(), timeout=20) == 1
+    # The commit follows the reply, and this call follows the commit, which the fault must not tear.
+    assert zray.get(keys["small"].read.remote(), timeout=20) == 0
     (database,) = Path(cluster.nodes[1].directory).rglob("*.keys")
     faults.fail("write", error=errno.ENOSPC, under=database)
     assert [zray.get(keys[key].add.remote(), timeout=20) for key in range(1, 6)] == [1] * 5
