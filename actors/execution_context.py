@@ -35,8 +35,6 @@ from .work_queue import WorkQueue
 
 RESULT_DELAY_S = RESULT_DELAY_US / 1e6
 """The time for which a result waits to be batched with others."""
-_JOURNALED_UNREAD_BYTES = knobs.tunes(4 << 20)
-"""Replaces DIRECT_BACKLOG_BYTES_MAX beside a journal, whose checkpoints repeat unread replies."""
 CallForm = Callable[[MethodField], tuple[MethodField, tuple[Any, ...]]]
 """Returns the method field and the leading arguments with which a call to a key is sent."""
 
@@ -137,11 +135,6 @@ class ExecutionContext(ABC):
             return False
         knobs.reached("DIRECT_BACKLOG_BYTES_MAX")
         return True
-
-    @property
-    def unread_bytes_max(self) -> int:
-        """The size of the unread results at which actors park the calls of slow callers."""
-        return _JOURNALED_UNREAD_BYTES if self.has_journal else DIRECT_BACKLOG_BYTES_MAX
 
     @property
     def has_sent_all(self) -> bool:

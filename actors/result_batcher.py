@@ -18,6 +18,7 @@ from zray.protocol.codec import encode_unbounded, kind_of
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import (
     CALLS_MAX,
+    ENVELOPE_BYTES_MAX,
     GENERATOR_BACKLOG_MAX,
     INLINE_BYTES_MAX,
     RESULT_DELAY_MAX_US,
@@ -54,6 +55,8 @@ _STREAMS_BYTES_MAX = knobs.waits(8 << 20, tiny=256)
 streams of one stopped process would otherwise stop the worker for all callers."""
 _REPLIES = kind_of(messages.Replies)
 _first_of = itemgetter(0)
+_FRAMING_BYTES = 64
+"""An upper bound on the bytes that a reply needs in a message, besides its outcome."""
 _SEPARATE_BYTES_MIN = 4 * 1024
 _SEPARATE_MAX = knobs.tunes(512, tiny=1)
 """The most outcomes that get separate frames. A message may have twice as many frames."""
@@ -250,14 +253,13 @@ class ResultBatcher:
                 local += len(numbers)
             if len(numbers) > CALLS_MAX:
                 knobs.reached("CALLS_MAX")
-            for at in range(0, len(numbers), CALLS_MAX):
-                part = slice(at, at + CALLS_MAX)
+            for part in _split(outcomes, is_remote=client in self._remote_calls):
                 yield _replies_message(
                     client,
                     numbers[part],
                     outcomes[part],
                     is_special,
-                    reads.get(client, ()),
+                    _among(reads.get(client, ()), numbers[part]),
                     node=node,
                 )
         if reports:
@@ -391,6 +393,29 @@ def _reads_by_client(gathered: list[Any]) -> dict[bytes, tuple[int, ...]]:
         if type(row) is ReadReply:
             reads.setdefault(row.client, []).append(row.number)
     return {client: (*numbers,) for client, numbers in reads.items()}
+
+
+def _among(reads: tuple[int, ...], numbers: Sequence[int]) -> tuple[int, ...]:
+    return reads and (*filter({*numbers}.__contains__, reads),)
+
+
+def _split(outcomes: Sequence[bytes], *, is_remote: bool) -> Iterator[slice]:
+    """Divide one caller's replies into messages. Those for another node avoid fragmentation.
+
+    The notice of this worker's death can overtake its relayed replies. The caller then discards an
+    incomplete message, and a journal may no longer have the replies in it.
+    """
+    for start in range(0, len(outcomes), CALLS_MAX):
+        part, first = outcomes[start : start + CALLS_MAX], start
+        if is_remote and sum(map(len, part)) + _FRAMING_BYTES * len(part) > ENVELOPE_BYTES_MAX:
+            nbytes = 0
+            for at, each in enumerate(part, start):
+                size = len(each) + _FRAMING_BYTES
+                if nbytes and nbytes + size > ENVELOPE_BYTES_MAX:
+                    yield slice(first, at)
+                    first, nbytes = at, 0
+                nbytes += size
+        yield slice(first, start + CALLS_MAX)
 
 
 def _are_replies_to_one(gathered: list[Any]) -> bool:

@@ -383,6 +383,9 @@ class ShardExecutor:
     def _commit_overdue(self) -> None:
         """Commit the finished turns in the watchdog's thread."""
         current_task.local.set(self.instance.running)  # The checkpoint is no part of the turn.
+        # The watchdog may write many checkpoints in a row, and each repeats the untrimmed replies.
+        self.context.runtime.sender.flush()
+        self.parts.replies.trim()
         if self.parts.checkpointer.commit():
             self.hub.soon(self._on_calls_sent)
         self.blame.record(self.fibers.turn)

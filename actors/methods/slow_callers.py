@@ -4,6 +4,9 @@ If the unread results of a process exceed its limit, each caller with more than 
 that limit is *behind*, until half of its share is left. A remote caller is behind while the node
 reports a backlog on its link. The mailboxes park the calls of those callers, which avoids
 head-of-line blocking of all others.
+
+Each checkpoint repeats the unread replies. A process with a journal therefore has a second, lower
+limit for *stalled* callers, which have stopped reading altogether.
 """
 
 from __future__ import annotations
@@ -13,10 +16,15 @@ from collections.abc import Callable, Mapping
 
 from zray.protocol import knobs, messages
 from zray.protocol.ids import node_of
+from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX, DRAIN_INTERVAL_S
 
 from ..execution_context import ExecutionContext
 from .mailbox import Callers
 
+_STALLED_S = 5 * DRAIN_INTERVAL_S
+"""A caller is stalled after this time without a read. Even an idle one reads in the background."""
+_STALLED_BYTES = knobs.tunes(4 << 20)
+"""The unread results of stalled callers at which a process with a journal parks their calls."""
 _POLL_S_MIN = 0.001
 _POLL_S_MAX = knobs.tunes(0.05)
 """The longest interval between two checks of whether a slow caller has read its results."""
@@ -55,8 +63,10 @@ class SlowCallers:
         """Measure the unread results (any thread)."""
         runtime, callers = self._runtime, self._callers
         with runtime.lock:
-            before, unread = callers.behind, runtime.connection.transport.backlogs()
-            behind = callers_behind(unread, self._context.unread_bytes_max, before)
+            before, backlogs = callers.behind, runtime.connection.transport.backlogs
+            behind = callers_behind(backlogs(), DIRECT_BACKLOG_BYTES_MAX, before)
+            if self._context.has_journal:
+                behind |= callers_behind(backlogs(_STALLED_S), _STALLED_BYTES, before)
             if nodes := self._slow_nodes:
                 behind |= {each for each in [*callers.unanswered] if node_of(each) in nodes}
             if behind == before:

@@ -20,7 +20,8 @@ from .commits import Commits
 from .recorded_clocks import monotonic as _now
 
 _PERIOD_S = 0.02
-"""The watchdog commits after a whole period without a checkpoint."""
+"""The watchdog commits after a whole period in which no call has finished. While calls do finish,
+Commits.may_wait_for() bounds the delay, and further commits would only make the groups smaller."""
 
 
 class CommitWatchdog:
@@ -33,8 +34,8 @@ class CommitWatchdog:
         self._commits, self._commit = commits, commit
         self._lock = RLock()
         self._is_lent = self._is_committing = self._is_armed = False
-        self._checkpointed = 0
-        """Commits.checkpointed at the start of the period."""
+        self._completed = 0
+        """Commits.completed at the start of the period."""
 
     def lend(self) -> None:
         """Allow a commit until reclaim()."""
@@ -51,14 +52,14 @@ class CommitWatchdog:
 
     def _arm(self) -> None:
         with self._runtime.lock:
-            self._is_armed, self._checkpointed = True, self._commits.checkpointed
+            self._is_armed, self._completed = True, self._commits.completed
             self._runtime.timers.set_alarm(self._on_alarm, _now() + _PERIOD_S)
 
     def _on_alarm(self) -> None:
         self._is_armed = False  # From here on, a new loan sets the alarm itself.
         if not self._is_lent:
             return
-        is_overdue = self._checkpointed == self._commits.checkpointed
+        is_overdue = self._completed == self._commits.completed
         self._arm()
         if is_overdue:  # A commit may wait for messages, which this I/O thread must read.
             with suppress(RuntimeError):  # The process has no thread left. The next alarm retries.

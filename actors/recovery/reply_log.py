@@ -87,8 +87,7 @@ class ReplyLog:
 
     def trim(self) -> None:
         """Drop the replies that have left this process."""
-        commits, session = self._commits, self._context.runtime.session
-        transport = self._context.runtime.connection.transport
+        commits, transport = self._commits, self._context.runtime.connection.transport
         if self.recovered and not self._is_replayed and time.monotonic() > self._recovered_until:
             self._expire()
         if len(commits.unconfirmed) <= self.trim_at:
@@ -98,7 +97,7 @@ class ReplyLog:
         unsent += self._output_commit.count_replies() if self._output_commit else 0
         if self._is_replayed:
             # A replay reproduces the replies after some call, so it needs a time without any.
-            if not (unsent or self.recovered) and self._context.has_sent_all:
+            if not (unsent or self.recovered) and self._context.has_sent_all and self._is_flushed:
                 retained = _TRIM_INTERVAL if self._remote_calls else 0
                 commits.confirm(retained)
                 # A batch has several replies, so there may be fewer calls than retained replies.
@@ -108,7 +107,7 @@ class ReplyLog:
             if unsent or self.recovered or not transport.backlog_bytes:
                 return
         unsent += len(self._context.outbound.unsent)
-        if not session.outbox.messages:
+        if self._is_flushed:
             in_transit = _TRIM_INTERVAL + 2 * unsent if self._remote_calls else 1
             kept = [each for replies in self.recovered.values() for each in replies.values()]
             if transport.backlog_bytes:  # A slow caller keeps only its own replies in the log.
@@ -121,6 +120,13 @@ class ReplyLog:
                 commits.confirm(unsent + in_transit, kept)
             self.trim_at = len(kept) + _TRIM_INTERVAL + min(in_transit, _TRIM_INTERVAL)
             self.trim_at += len(kept) // 8  # This amortizes the scan.
+
+    @property
+    def _is_flushed(self) -> bool:
+        """Whether no flush holds replies. One to another node blocks until the node has read it."""
+        runtime = self._context.runtime
+        stream = runtime.connection.rpc_stream
+        return not (runtime.session.outbox.messages or runtime.sender.forwarded or stream.unsent)
 
     def _expire(self) -> None:
         knobs.reached("_RECOVERED_S")

@@ -9,8 +9,9 @@ import msgpack
 import pytest
 
 from tests.actors.fakes import CALLER, NODE, OTHER, FakeRuntime, task_range
+from zray.actors.actor_call import ReadReply
 from zray.actors.result_batcher import ResultBatcher
-from zray.protocol import messages
+from zray.protocol import messages, relay
 from zray.protocol.ids import node_of
 from zray.protocol.limits import CALLS_MAX, GENERATOR_BACKLOG_MAX, RESULT_DELAY_US
 from zray.session.outbox import RPC_STREAM
@@ -335,3 +336,16 @@ def test_a_generator_waits_after_each_item_while_its_consumer_has_much_to_read(r
     assert [outbound.has_credit(client, 1, 1, 10) for client in unsent] == [False, True]
     outbound.consumed(CALLER, 1, 1)
     assert outbound.has_credit(CALLER, 1, 1, 10)
+
+
+@pytest.mark.parametrize("size", [1020, 50_000])
+def test_replies_to_another_node_are_not_fragmented(runtime, outbound, size):
+    far, numbers = b"far-call", range(1 << 60, (1 << 60) + 3_000_000 // size)
+    outbound.reply_cache.add_caller(far)
+    outbound.add_replies([ReadReply(far, each, ONE.ljust(size), False) for each in numbers])
+    outbound.move_to_outbox()
+    for _peer, header, payloads in runtime.session.outbox.messages:
+        assert len(relay.seal(far, CALLER, [header, *payloads])) == 1
+    sent = [messages.Replies(*fields) for _peer, _kind, fields, _payloads in runtime.left()]
+    assert [number for each in sent for number in each.numbers] == [*numbers]
+    assert all(each.reads == each.numbers for each in sent)

@@ -189,7 +189,7 @@ class Transport:
     def drop(self, peer: bytes) -> None:
         self._known.discard(peer)
 
-    def backlogs(self) -> dict[bytes, int]:
+    def backlogs(self, _stalled_s: float = 0.0) -> dict[bytes, int]:
         return {}
 
     def backlog_bytes_for(self, _peer: bytes) -> int:

@@ -72,6 +72,7 @@ class DirectChannel:
         "is_node_socket",
         "is_relay",
         "peer",
+        "progress_at",
         "read_bytes",
         "receive",
         "send",
@@ -97,6 +98,8 @@ class DirectChannel:
         """The peer is the node's ZeroMQ socket, which carries the node's own messages."""
         self.inbound = Inbound([], [])
         self.send_buffer = SendBuffer(sock)
+        self.progress_at = 0.0
+        """The time at which the backlog began, or at which the kernel last took a part of it."""
 
     def read(self, arrived: deque[Message]) -> bool | None:
         """Read the available bytes, and return False at the end of the stream.

@@ -118,10 +118,14 @@ class DirectTransport:
     def backlog_bytes(self) -> int:
         return sum(self.unsent_bytes.values()) if self.unsent_bytes else 0
 
-    def backlogs(self) -> dict[bytes, int]:
-        """Return the unsent bytes of each peer that has some (any thread)."""
+    def backlogs(self, stalled_s: float = 0.0) -> dict[bytes, int]:
+        """Return the unsent bytes of each peer that has read none for this long (any thread)."""
         rows = ((self._by_fd.get(each), size) for each, size in self.unsent_bytes.copy().items())
-        return {channel.peer: size for channel, size in rows if channel and channel.peer}
+        return {
+            channel.peer: size
+            for channel, size in rows
+            if channel and channel.peer and channel.progress_at + stalled_s <= time.monotonic()
+        }
 
     def backlog_bytes_for(self, peer: bytes) -> int:
         channel = self._by_peer.get(peer)
@@ -580,7 +584,10 @@ class DirectTransport:
         if channel.descriptor not in self.unsent_bytes:
             self._epoll.modify(channel.descriptor, _IN | _OUT)
             self._on_backlog()
-        self.unsent_bytes[channel.descriptor] = channel.send_buffer.nbytes
+        nbytes = channel.send_buffer.nbytes
+        if nbytes != self.unsent_bytes.get(channel.descriptor):
+            channel.progress_at = time.monotonic()
+        self.unsent_bytes[channel.descriptor] = nbytes
 
     # -- closing ---------------------------------------------------------------------------------
 
