@@ -192,7 +192,10 @@ zray.get(refs, timeout=60)
 
 
 def test_the_unread_results_of_a_stopped_driver_do_not_keep_a_cpu():
-    with Cluster() as cluster, zray.init(cluster.add_node(num_cpus=1).directory):
+    with (
+        Cluster(lease_s=DEFAULT_LEASE_S) as cluster,
+        zray.init(cluster.add_node(num_cpus=1).directory),
+    ):
         submitter = subprocess.Popen([sys.executable, "-c", SUBMITTER, cluster.address])
         try:
             os.waitpid(submitter.pid, os.WUNTRACED)
@@ -204,7 +207,10 @@ def test_the_unread_results_of_a_stopped_driver_do_not_keep_a_cpu():
 
 
 def test_a_stopped_driver_does_not_keep_the_cpu_of_its_worker_lease():
-    with Cluster() as cluster, zray.init(cluster.add_node(num_cpus=1).directory):
+    with (
+        Cluster(lease_s=DEFAULT_LEASE_S) as cluster,
+        zray.init(cluster.add_node(num_cpus=1).directory),
+    ):
         lessee = subprocess.Popen([sys.executable, "-c", LESSEE, cluster.address])
         try:
             os.waitpid(lessee.pid, os.WUNTRACED)
