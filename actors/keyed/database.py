@@ -40,6 +40,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from itertools import chain, islice
+from typing import TypeVar
 from zlib import crc32
 
 import lmdb
@@ -68,6 +69,7 @@ _FIRST_MAP_BYTES = knobs.tunes(64 << 20, tiny=64 << 10)
 """The initial size of the memory map, which grows when it is full."""
 _COPY_ROWS = knobs.tunes(1024)
 """The rows that a copy writes in one transaction, and that are sampled for a checksum."""
+T = TypeVar("T")
 _FAILURES = (lmdb.Error, OSError, DamagedFileError)
 
 
@@ -99,7 +101,7 @@ class StateDatabase:
                 self._pages = on_failure.enter_context(closing(PageFile(path)))
                 if not is_verified:
                     self._pages.verify(anchor.version)
-                self._pages.roll_back_to(anchor.version.generation)
+                self._roll_back_to(anchor.version.generation)
                 self._environment = _open(path, sync=is_durable)
                 self._last_change = self._pages.last_change()
                 on_failure.pop_all()
@@ -107,10 +109,20 @@ class StateDatabase:
             raise self._error(error) from None
 
     def _create(self, *, exists: bool) -> DatabaseVersion:
+        path, sync = self._path, self._is_durable
+        return self._with_space(
+            lambda: create_database(path, read_rows(path) if exists else (), sync=sync)
+        )
+
+    def _roll_back_to(self, generation: int) -> None:
+        # A copy-on-write file system needs space even to overwrite a page.
+        self._with_space(lambda: self._pages.roll_back_to(generation))
+
+    def _with_space(self, write: Callable[[], T]) -> T:
+        """Repeat an idempotent write for as long as the disk is full."""
         while True:
             try:
-                rows = read_rows(self._path) if exists else ()
-                return create_database(self._path, rows, sync=self._is_durable)
+                return write()
             except OSError as error:
                 if self.anchor.on_full is None or error.errno not in DISK_FULL:
                     raise
@@ -133,7 +145,7 @@ class StateDatabase:
         assert version is not None
         if change != self._last_change:
             self._pages.verify(version)
-            self._pages.roll_back_to(version.generation)
+            self._roll_back_to(version.generation)
             self._last_change = self._pages.last_change()
         return version
 

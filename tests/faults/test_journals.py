@@ -120,6 +120,19 @@ def test_durable_keys_outlast_a_database_that_cannot_grow(
     assert zray.get([keys[key].add.remote() for key in range(6)], timeout=20) == [2] * 6
 
 
+def test_the_rollback_of_a_torn_commit_waits_for_space(cluster: Cluster, faults: Faults) -> None:
+    keys: Any = zray.KeyedActors(Padded, name="keys", shards=1, **REPLICATED)
+    assert zray.get(keys[0].add.remote(), timeout=20) == 1
+    assert zray.get(keys["small"].read.remote(), timeout=20) == 0
+    (database,) = Path(cluster.nodes[1].directory).rglob("*.keys")
+    database.touch()  # A torn commit changes the file's time too.
+    faults.fail("write", error=errno.ENOSPC, under=database)
+    ref = keys[1].add.remote()
+    wait_until(lambda: faults.failed)
+    faults.heal()
+    assert zray.get(ref, timeout=20) == 1
+
+
 def test_a_slow_disk_blocks_no_node_and_is_named_in_the_status(
     cluster: Cluster, faults: Faults
 ) -> None:

@@ -78,9 +78,9 @@ KINDS = {
     "plain": lambda: actor(Images),
     "async": lambda: actor(Async, max_concurrency=8),
     "replay": lambda: actor(Images, recovery="replay", max_restarts=1),
-    "async key": lambda: zray.KeyedActors(Async, name="async", shards=1)[0],
 }
 LONG_KINDS = {
+    "async key": lambda: zray.KeyedActors(Async, name="async", shards=1)[0],
     "shared": lambda: actor(Images, isolation="shared"),
     "threads": lambda: actor(Threaded, max_concurrency=2),
     "batches": lambda: actor(Batched),

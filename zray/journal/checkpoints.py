@@ -81,7 +81,7 @@ class DatabaseAnchor:
         self.is_verified = False
         """Whether the file was verified with the journal, which spares its first open that work."""
         self.on_full: Callable[[OSError], None] | None = None
-        """As Journal.on_full, for the creation of the file."""
+        """As Journal.on_full, for the creation of the file and for a rollback."""
 
 
 class AttemptRecord(NamedTuple):
