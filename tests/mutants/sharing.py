@@ -36,7 +36,7 @@ SHARING = (
         "brokers/scheduling/fair_share.py",
         "if not holders.fits_soon(first.needs, first.parts, age_max_s):",
         "if False:",
-        "tests/sim/test_sharing.py -k cannot_fit",
+        "tests/brokers/scheduling/test_fair_share.py -k bounded",
     ),
     Fault(
         "sharing: a reservation holds back children",

@@ -84,6 +84,7 @@ class SimWorker(SimRuntime):
             set_alarm=lambda *_: None, alarms={}
         )  # It probes no consumer.
         self.transport = SimpleNamespace(unsent_bytes={})
+        self.rpc_stream = SimpleNamespace(unsent=())
         self.forwarded: list[bytes] = []
         self.outbound = ResultBatcher(cast(CoreWorker, self))
         self.classes: dict[tuple[bytes, int], LoadedTaskClass] = {}
