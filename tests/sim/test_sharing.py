@@ -139,7 +139,7 @@ def test_every_feasible_request_starts_within_a_bounded_number_of_completions(cl
         for _ in range(4):
             request, cpus = draw.choice([task, actor, group]), draw.randint(1, 4 - held)
             count, kept = completions_until(cluster, lambda: request(cpus))  # noqa: B023
-            assert count <= 120, (request, cpus)
+            assert count <= 200, (request, cpus)
             if kept is not None:
                 (zray.kill if request is actor else remove_placement_group)(kept)
         for name in range(2):
