@@ -90,10 +90,8 @@ class Claims:
                 continue
             has_memory = not (state.checks_memory or key.throttle) or feasibility.memory_allows(key)
             needs = self._still_needed(key, key.amounts)
-            claim, task_class = (
-                self._claim(key, key.env, needs, needs),
-                state.queues.by_key[key][0].task_class,
-            )
+            claim = self._claim(key, key.env, needs, needs)
+            task_class = state.queues.by_key[key][0].task_class
             claim.count = state.queues.counts[key] if has_memory else 0
             claim.is_recovery, claim.is_nested = key.is_recovery, task_class.client in state.workers
             claim.task_s = task_class.estimate_us / 1e6 if task_class.is_measured else inf
@@ -126,7 +124,7 @@ class Claims:
         state = self._state
         full: set[Hashable] = set()
         for request in state.worker_requests:
-            needs = request.resources if request.is_admitted else request.needs
+            needs = request.remaining_needs
             if not needs or request.has_kept_grant:
                 continue
             # Of a thousand equal actors that do not fit, only the first matters.

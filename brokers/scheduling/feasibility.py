@@ -49,7 +49,7 @@ class Feasibility:
 
     def request_fits_here(self, request: WorkerRequest) -> bool:
         """Return whether a worker request may be served on this node now."""
-        state, needs = self._state, request.resources if request.is_admitted else request.needs
+        state, needs = self._state, request.remaining_needs
         return (
             state.allowances.get(request.actor, 1) > 0
             and not (state.memory_is_low and self.memory_blocks_requests())

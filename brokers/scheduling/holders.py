@@ -1,4 +1,4 @@
-"""Who holds the resources of a node, and which of them a waiting claim can count on.
+"""Resource accounting for DRF: each job's usage, and the resources that tasks will release.
 
 Actors and bundles keep their resources, whereas tasks give theirs back. But a task may never end,
 for example because it polls for the very work that a reservation holds back. A task that has run

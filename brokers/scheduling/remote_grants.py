@@ -51,7 +51,6 @@ class PendingRequest(Struct):
     requester: bytes
     number: int
     deadline: float
-    preloads: bool
     is_standing: bool
     request: WorkerRequest
 
@@ -148,13 +147,13 @@ class RemoteGrants:
             # A request without an alternative may wait for memory.
             or (state.memory_is_low and not may_wait)
         )
+        kind = _kind_of(request)
         may_wait = may_wait and not any(
-            _are_alike(each.request, request) and not self._fits(each)
+            _kind_of(each.request) == kind and not self._fits(each)
             for each in self.pending.values()
         )
-        preloads = bool(preload_of(dict(env)))
         pending = self.pending[name] = PendingRequest(
-            requester, number, now + _REQUEST_TIMEOUT_S, preloads, is_standing, request
+            requester, number, now + _REQUEST_TIMEOUT_S, is_standing, request
         )
         if is_possible and (may_wait or self._fits(pending)):
             state.worker_requests.append(request)
@@ -343,8 +342,9 @@ class RemoteGrants:
         claim = self._claims.by_name.get(pending.request.actor)
         if self._fits(pending):
             # A request that lacks only a template's imports would wait for them anywhere.
+            preloads = bool(preload_of(dict(pending.request.env)))
             has_just_won = claim is not None and pending.is_standing and not claim.is_stalled
-            return pending.preloads or pending.request.has_kept_grant or has_just_won
+            return preloads or pending.request.has_kept_grant or has_just_won
         return pending.is_standing and claim is not None and self._claims.awaits_tasks(claim)
 
     def _revoke_for(self, claim: Claim, held: Mapping[Account, Counter[str]], now: float) -> None:
@@ -365,14 +365,10 @@ class RemoteGrants:
         for worker, lease, amounts in sorted(leased, key=lambda each: not each[1].is_revoked):
             account = job_of(worker.env), lease.group
             after = rest[account] - Counter(amounts)
-            if (account, lease.requester, amounts) == (
-                claim.account,
-                claim.requester,
-                claim.holds,
-            ) and not claim.is_lasting:
-                continue  # The requester only wants more of the same.
             if account == claim.account:
                 is_due = lease.requester != claim.requester
+                if not is_due and amounts == claim.holds and not claim.is_lasting:
+                    continue  # The requester only wants more of the same.
             else:  # Jobs take turns on a worker only if one of them would otherwise have none.
                 excess = holders.dominant_share(after) - share
                 is_due = excess > 0 or (excess == 0 and not is_served)
@@ -399,15 +395,7 @@ def _name_of(requester: bytes, number: int) -> bytes:
     return requester + number.to_bytes(8, "big")
 
 
-def _are_alike(one: WorkerRequest, other: WorkerRequest) -> bool:
-    """Return whether two requests stand for the same kind of work, so that only one may wait."""
-    return (
-        (one.requester, one.is_recovery, one.is_for_tasks, one.resources, one.placement)
-        == (
-            other.requester,
-            other.is_recovery,
-            other.is_for_tasks,
-            other.resources,
-            other.placement,
-        )
-    ) and job_of(one.env) == job_of(other.env)
+def _kind_of(request: WorkerRequest) -> tuple[object, ...]:
+    """Return what distinguishes a request's work. Only one request of each kind may wait."""
+    sizes = request.resources, request.placement
+    return request.requester, job_of(request.env), request.is_recovery, request.is_for_tasks, sizes

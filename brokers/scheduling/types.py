@@ -571,6 +571,11 @@ class WorkerRequest(Struct):
     """This node has kept the resources of the actor's last incarnation (kept_grants.py)."""
 
     @property
+    def remaining_needs(self) -> dict[str, int]:
+        """The units that must still be free on this node."""
+        return self.resources if self.is_admitted else self.needs
+
+    @property
     def is_remote(self) -> bool:
         return bool(self.requester)
 

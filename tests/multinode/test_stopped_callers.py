@@ -1,6 +1,7 @@
 """Tests that a caller that does not read its results holds back only its own calls."""
 
 import asyncio
+import contextlib
 import os
 import signal
 import subprocess
@@ -191,30 +192,28 @@ zray.get(refs, timeout=60)
 """
 
 
-def test_the_unread_results_of_a_stopped_driver_do_not_keep_a_cpu():
+@contextlib.contextmanager
+def stopped_driver(program):
+    """Share one CPU with a program that stops itself. It must succeed once it continues."""
     with (
         Cluster(lease_s=DEFAULT_LEASE_S) as cluster,
         zray.init(cluster.add_node(num_cpus=1).directory),
     ):
-        submitter = subprocess.Popen([sys.executable, "-c", SUBMITTER, cluster.address])
+        driver = subprocess.Popen([sys.executable, "-c", program, cluster.address])
         try:
-            os.waitpid(submitter.pid, os.WUNTRACED)
-            wait_until(lambda: zray.available_resources().get("CPU"), 40)
-            assert zray.get(zray.remote(lambda: 2).remote(), timeout=20) == 2
+            os.waitpid(driver.pid, os.WUNTRACED)
+            yield
         finally:
-            submitter.send_signal(signal.SIGCONT)
-        assert submitter.wait(60) == 0
+            driver.send_signal(signal.SIGCONT)
+        assert driver.wait(60) == 0
+
+
+def test_the_unread_results_of_a_stopped_driver_do_not_keep_a_cpu():
+    with stopped_driver(SUBMITTER):
+        wait_until(lambda: zray.available_resources().get("CPU"), 40)
+        assert zray.get(zray.remote(lambda: 2).remote(), timeout=20) == 2
 
 
 def test_a_stopped_driver_does_not_keep_the_cpu_of_its_worker_lease():
-    with (
-        Cluster(lease_s=DEFAULT_LEASE_S) as cluster,
-        zray.init(cluster.add_node(num_cpus=1).directory),
-    ):
-        lessee = subprocess.Popen([sys.executable, "-c", LESSEE, cluster.address])
-        try:
-            os.waitpid(lessee.pid, os.WUNTRACED)
-            assert zray.get(zray.remote(lambda: 2).remote(), timeout=20) == 2
-        finally:
-            lessee.send_signal(signal.SIGCONT)
-        assert lessee.wait(60) == 0
+    with stopped_driver(LESSEE):
+        assert zray.get(zray.remote(lambda: 2).remote(), timeout=20) == 2
