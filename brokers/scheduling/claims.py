@@ -213,11 +213,11 @@ class Claims:
     def serve_bundles(self) -> None:
         """Settle the bundle requests that have their turn, or that cannot fit any more."""
         for group, request in list(self.bundles.items()):
-            claim = self.by_name[request]
-            if self._state.allowances[request]:
+            claim = self.by_name.get(request)  # Empty bundles and a client's node make none.
+            if self._state.allowances.get(request):
                 self.started(request)
                 request.settle(True)
-            elif not self.holders.fits_soon(claim.needs, claim.parts):
+            elif claim is None or not self.holders.fits_soon(claim.needs, claim.parts):
                 self.withdraw(request)
                 request.settle(False)
             else:

@@ -309,3 +309,16 @@ def test_a_task_that_polls_for_its_own_pool_of_actors_gets_it(cluster):
 
     with cluster.driver(cluster.start(2)):
         zray.get(programs.call.options(num_cpus=1).remote(train), timeout=10)
+
+
+@scenario
+def test_a_waiting_prepare_that_makes_no_claim_is_answered_at_once(cluster):
+    """No correct coordinator sends these, but they must not break the scheduling pass."""
+    head = cluster.start(1)
+    laptop = cluster.remote(head)
+    for node, bundle in (head, {}), (laptop, {"CPU": 1}):
+        groups = node.placement_groups
+        groups.on_coordinator_request(node.node_id, "PREPARE", bytes(16), 1, {0: bundle}, "", True)
+        assert not groups.reservations.waiting
+    with cluster.driver(laptop):
+        task(1)
