@@ -31,9 +31,9 @@ def count(path):
 
 class _Maker:
     def __init__(self):
-        from zray.actors import execution_context
+        from zray.actors.methods import slow_callers
 
-        execution_context.DIRECT_BACKLOG_BYTES_MAX = LIMIT
+        slow_callers.DIRECT_BACKLOG_BYTES_MAX = LIMIT
 
     def make(self, index, path):
         count_one(path)
