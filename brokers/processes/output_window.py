@@ -44,10 +44,23 @@ class OutputWindow:
         self._window_bytes = 4 * CHUNK_BYTES
         self.dropped_lines = 0
         """The I/O layer reports this count ahead of the next chunk, and resets it."""
+        self._late_bytes: int | None = None
+        """During a flush, the size of the lines that were queued after it began."""
+
+    @property
+    def is_flushing(self) -> bool:
+        """Whether a line from before begin_flush() is still queued."""
+        return self._late_bytes is not None and self._queued_bytes > self._late_bytes
+
+    def begin_flush(self) -> None:
+        """Mark the lines that an exiting driver waits for. Later ones do not make them expire."""
+        self._late_bytes = 0
 
     def put(self, chunk: Chunk) -> None:
         self.queue.append(chunk)
         self._queued_bytes += len(chunk.packed)
+        if self._late_bytes is not None:
+            self._late_bytes += len(chunk.packed)
         while self._queued_bytes > _QUEUED_BYTES_MAX:
             knobs.reached("_QUEUED_BYTES_MAX")
             self.dropped_lines += self._pop().line_count
@@ -55,7 +68,8 @@ class OutputWindow:
     def take(self, now: float) -> list[bytes]:
         """Return the messages that fit into the window."""
         queue, taken = self.queue, list[bytes]()
-        while self._queued_bytes > OUTPUT_BACKLOG_BYTES_MAX and now > queue[0].queued_at + _BURST_S:
+        limit_bytes = OUTPUT_BACKLOG_BYTES_MAX + (self._late_bytes or 0)
+        while self._queued_bytes > limit_bytes and now > queue[0].queued_at + _BURST_S:
             self.dropped_lines += self._pop().line_count
         while queue and self.in_flight_bytes < self._window_bytes:
             taken.append(self._pop().packed)
@@ -63,7 +77,8 @@ class OutputWindow:
         return taken
 
     def take_last(self) -> list[bytes]:
-        """Return one window of the newest messages, and drop the others."""
+        """Return one window of the newest messages, and drop the others. This ends a flush."""
+        self._late_bytes = None
         while self._queued_bytes > self._window_bytes and len(self.queue) > 1:
             self.dropped_lines += self._pop().line_count
         self.in_flight_bytes += self._queued_bytes

@@ -88,12 +88,12 @@ class RemoteOutput:
 
     async def _on_flush(self, _peer: NodeId, message: FlushOutput) -> OutputAck:
         """Send the lines that are queued now. Later ones get one window, as they may never end."""
-        asked_at = self._loop.now
-        while (window := self._windows.get(message.job)) is not None and window.queue:
-            if window.queue[0].queued_at <= asked_at:
+        if (window := self._windows.get(message.job)) is not None:
+            window.begin_flush()
+            while window.is_flushing:
                 await self._loop.sleep(POLL_S)
-            else:
-                self._transmit(message.job, window.take_last())
+            if last := window.take_last():
+                self._transmit(message.job, last)
         return OutputAck()
 
     # -- the node of the driver ------------------------------------------------------------------

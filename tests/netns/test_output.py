@@ -79,8 +79,8 @@ def laptop(hosts):
 
 
 def test_an_exiting_driver_waits_for_its_queued_lines_but_not_for_later_ones(laptop):
-    output = laptop.python(EXITING, "600", "endless").wait(30)
-    assert [*map(int, re.findall(r"\) line (\d+)", output))] == [*range(600)]
+    output = laptop.python(EXITING, "1000", "endless").wait(30)
+    assert [*map(int, re.findall(r"\) line (\d+)", output))] == [*range(1000)]
 
 
 @pytest.mark.long

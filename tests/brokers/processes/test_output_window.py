@@ -30,3 +30,15 @@ def test_only_a_queue_that_stays_long_loses_lines(count, now, dropped):
 @pytest.mark.reaches("brokers.processes.output_window._QUEUED_BYTES_MAX", 32768)
 def test_a_burst_is_bounded_and_counted():
     assert window_with(5).dropped_lines == 30
+
+
+@pytest.mark.parametrize(("count", "dropped"), [(10, 0), (300, 440)])
+def test_later_lines_do_not_make_those_of_a_flush_expire(count, dropped):
+    window, sent = window_with(count), []
+    window.begin_flush()
+    for _ in range(1000):
+        window.put(Chunk(b"l" * CHUNK_BYTES, 10, 1.0))
+    while window.is_flushing:
+        sent += window.take(60.0)
+        window.on_ack(window.in_flight_bytes, 1)
+    assert (sent, window.dropped_lines) == ([bytes(CHUNK_BYTES)] * (count - dropped // 10), dropped)
