@@ -46,7 +46,9 @@ def _of_module(module: str) -> Iterator[str]:
         yield f"{module}.{name}"
         if inspect.isclass(value):
             yield from _of_class(f"{module}.{name}", value)
-        elif callable(value):
+        # The order of imports decides whether zray.util.placement_group is the function or its
+        # callable module. The function is listed under that module.
+        elif callable(value) and f"{module}.{name}" not in MODULES:
             yield from _parameters(f"{module}.{name}", value)
 
 
