@@ -98,12 +98,3 @@ class World:
     def crash(self, mark="crashed"):
         if self.mark(mark):
             os.kill(os.getpid(), signal.SIGKILL)
-
-
-class Stderr:
-    def __init__(self, capfd):
-        self._capfd, self._text = capfd, ""
-
-    def count(self, text):
-        self._text += self._capfd.readouterr().err
-        return self._text.count(text)

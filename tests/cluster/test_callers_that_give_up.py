@@ -6,7 +6,8 @@ import itertools
 import pytest
 
 import zray
-from tests.cluster.durable_methods import ASYNC, PLAIN, Stderr, World, create, get
+from tests.cluster.durable_methods import ASYNC, PLAIN, World, create, get
+from tests.printed import printed
 from tests.waiting import wait_until
 from zray.errors import DeadlineExceededError, TaskCancelledError
 
@@ -88,24 +89,25 @@ def test_the_map_of_a_method_without_effects_still_expires(kind, world):
 @ASYNC
 @pytest.mark.parametrize("how", ["cancel", "kill"])
 @pytest.mark.parametrize("effect", ["call", "step"])
-def test_an_explicit_end_stops_the_method_and_warns(kind, how, effect, world, capfd):
+def test_an_explicit_end_stops_the_method_and_warns(kind, how, effect, world):
     async def body(_self, stock):
         await (stock.add.remote(1) if effect == "call" else zray.step(asyncio.sleep, 0))
         world.mark("begun")
         await world.reach("never")
 
-    actor, stderr = create(kind), Stderr(capfd)
-    ref = actor.run.options(timeout=600).remote(body, create("state"))
-    wait_until(lambda: world.has("begun"))
-    zray.cancel(ref, recursive=False) if how == "cancel" else zray.kill(actor)
-    with pytest.raises(TaskCancelledError if how == "cancel" else zray.errors.ActorDiedError):
-        get(ref)
-    wait_until(lambda: stderr.count(" stand"))
+    actor = create(kind)
+    with printed() as output:
+        ref = actor.run.options(timeout=600).remote(body, create("state"))
+        wait_until(lambda: world.has("begun"))
+        zray.cancel(ref, recursive=False) if how == "cancel" else zray.kill(actor)
+        with pytest.raises(TaskCancelledError if how == "cancel" else zray.errors.ActorDiedError):
+            get(ref)
+        wait_until(lambda: output().count(" stand"))
 
 
 @pytest.mark.parametrize("kind", ["replay", "async state", "key", "async key"])
 @pytest.mark.parametrize(("length", "crashes"), [(10, False), (10, True), (None, False)])
-def test_a_stream_runs_on_unless_it_is_long(kind, length, crashes, world, capfd):
+def test_a_stream_runs_on_unless_it_is_long(kind, length, crashes, world):
     def body(self, stock):
         zray.get(stock.add.remote(1))
         world.block("expired")
@@ -115,10 +117,11 @@ def test_a_stream_runs_on_unless_it_is_long(kind, length, crashes, world, capfd)
             yield zray.get(stock.add.remote(each))
         self.rows.append("end")
 
-    actor, stderr = create(kind), Stderr(capfd)
-    get(actor.read.remote())
-    with pytest.raises(DeadlineExceededError):
-        get([*actor.stream.options(timeout=TIMEOUT_S).remote(body, create("state"))])
-    world.mark("expired")
-    assert get(actor.read.remote()) == (["end"] if length else [])
-    wait_until(lambda: length or stderr.count("has stopped at a yield"))
+    actor = create(kind)
+    with printed() as output:
+        get(actor.read.remote())
+        with pytest.raises(DeadlineExceededError):
+            get([*actor.stream.options(timeout=TIMEOUT_S).remote(body, create("state"))])
+        world.mark("expired")
+        assert get(actor.read.remote()) == (["end"] if length else [])
+        wait_until(lambda: length or output().count("has stopped at a yield"))

@@ -10,6 +10,7 @@ import pytest
 
 import zray
 from tests.cluster import durable_methods
+from tests.printed import printed
 from tests.waiting import wait_until
 from zray import errors
 from zray.util.state import list_objects
@@ -120,16 +121,17 @@ def test_each_repeat_gets_the_reply_to_its_own_arguments(node, tmp_path, kind, f
     assert zray.get(ledger.all.remote()) == [*"abcd"]
 
 
-def test_a_match_by_the_order_alone_warns(node, tmp_path, capfd):
-    ledger, stderr = create("state"), durable_methods.Stderr(capfd)
+def test_a_match_by_the_order_alone_warns(node, tmp_path):
+    ledger = create("state")
 
     def work(items):
         zray.get([ledger.book.remote([identity.remote(each)]) for each in items])
         return [zray.get(ledger.echo.remote([ref])) for ref in identity.map(items)]
 
-    assert retried(tmp_path, work, "ab", "ab") == [*"ab"]
-    wait_until(lambda: stderr.count("Ledger.echo is matched"))
-    assert stderr.count("only by their order") == 1
+    with printed() as output:
+        assert retried(tmp_path, work, "ab", "ab") == [*"ab"]
+        wait_until(lambda: output().count("Ledger.echo is matched"))
+        assert output().count("only by their order") == 1
 
 
 @pytest.mark.parametrize("way", ["book", "book_all", "threads", "references"])

@@ -17,7 +17,8 @@ import numpy as np
 import pytest
 
 import zray
-from tests.cluster.durable_methods import ASYNC, PLAIN, Stderr, World, create, get
+from tests.cluster.durable_methods import ASYNC, PLAIN, World, create, get
+from tests.printed import printed
 from tests.waiting import wait_until
 from zray.errors import CallRecoveryError, SerializationError, UserError
 
@@ -302,17 +303,18 @@ def test_a_killed_agent_finishes_its_turn_with_its_one_ticket(kind, world, tmp_p
 
 
 @PLAIN
-def test_a_repeat_that_submits_tasks_outside_a_step_warns_once(kind, world, capfd):
+def test_a_repeat_that_submits_tasks_outside_a_step_warns_once(kind, world):
     def body(_self, run, mark):
         run(lambda: zray.get([task.remote(int), task.remote(int)]))
         world.crash(mark)
         print(mark, "has ended", file=sys.stderr)
 
-    actor, stderr = create(kind), Stderr(capfd)
-    for mark, run, count in (("inside", zray.step, 0), ("outside", lambda each: each(), 1)):
-        get(actor.run.remote(body, run, mark))
-        wait_until(lambda mark=mark: stderr.count(f"{mark} has ended"))
-        assert stderr.count("Runner.run runs again, and submits its tasks again") == count
+    actor = create(kind)
+    with printed() as output:
+        for mark, run, count in (("inside", zray.step, 0), ("outside", lambda each: each(), 1)):
+            get(actor.run.remote(body, run, mark))
+            wait_until(lambda mark=mark: output().count(f"{mark} has ended"))
+            assert output().count("Runner.run runs again, and submits its tasks again") == count
 
 
 @pytest.mark.parametrize("kind", ["replay", "state", "key"])
@@ -340,7 +342,7 @@ def test_another_call_of_a_retried_task_has_its_own_steps(kind, world):
 
 
 @PLAIN
-def test_a_repeat_may_read_a_result_that_was_pending_when_it_was_passed(kind, world, capfd):
+def test_a_repeat_may_read_a_result_that_was_pending_when_it_was_passed(kind, world):
     def body(_self, ledger):
         reply = ledger.add.remote(ref := task.remote(world.block, "restarted"))
         zray.wait([reply], timeout=0.01)
@@ -348,9 +350,9 @@ def test_a_repeat_may_read_a_result_that_was_pending_when_it_was_passed(kind, wo
         world.mark("restarted")
         return zray.get([ref, reply])
 
-    assert get(create(kind).run.remote(body, create("state"))) == [None, None]
-    stderr = Stderr(capfd)
-    wait_until(lambda: stderr.count("while it was pending"))
+    with printed() as output:
+        assert get(create(kind).run.remote(body, create("state"))) == [None, None]
+        wait_until(lambda: output().count("while it was pending"))
 
 
 @ASYNC
