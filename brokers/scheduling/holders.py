@@ -111,12 +111,12 @@ class Holders:
         return self._sum([*self._ending().values(), *self._exiting_grants()])
 
     def _ending(self) -> dict[WorkerState, Grant]:
-        now, patience_s = self._state.now, self._patience_s
+        now = self._state.now
         return {
             worker: grant
             for worker, grant in self.tasks().items()
             if (age_s := now - worker.awaited_since) < PATIENCE_S
-            or age_s < patience_s.get(job_of(worker.env), 0.0)
+            or age_s < self.patience_s(job_of(worker.env))
         }
 
     def _exiting_grants(self) -> list[Grant]:
