@@ -1,13 +1,14 @@
 """Tests that a journaled method with effects runs to its end without its caller."""
 
 import asyncio
+import io
 import itertools
+from contextlib import redirect_stderr
 
 import pytest
 
 import zray
 from tests.cluster.durable_methods import ASYNC, PLAIN, World, create, get
-from tests.printed import printed
 from tests.waiting import wait_until
 from zray.errors import DeadlineExceededError, TaskCancelledError
 
@@ -96,13 +97,13 @@ def test_an_explicit_end_stops_the_method_and_warns(kind, how, effect, world):
         await world.reach("never")
 
     actor = create(kind)
-    with printed() as output:
+    with redirect_stderr(io.StringIO()) as stderr:
         ref = actor.run.options(timeout=600).remote(body, create("state"))
         wait_until(lambda: world.has("begun"))
         zray.cancel(ref, recursive=False) if how == "cancel" else zray.kill(actor)
         with pytest.raises(TaskCancelledError if how == "cancel" else zray.errors.ActorDiedError):
             get(ref)
-        wait_until(lambda: output().count(" stand"))
+        wait_until(lambda: stderr.getvalue().count(" stand"))
 
 
 @pytest.mark.parametrize("kind", ["replay", "async state", "key", "async key"])
@@ -118,10 +119,10 @@ def test_a_stream_runs_on_unless_it_is_long(kind, length, crashes, world):
         self.rows.append("end")
 
     actor = create(kind)
-    with printed() as output:
+    with redirect_stderr(io.StringIO()) as stderr:
         get(actor.read.remote())
         with pytest.raises(DeadlineExceededError):
             get([*actor.stream.options(timeout=TIMEOUT_S).remote(body, create("state"))])
         world.mark("expired")
         assert get(actor.read.remote()) == (["end"] if length else [])
-        wait_until(lambda: length or output().count("has stopped at a yield"))
+        wait_until(lambda: length or stderr.getvalue().count("has stopped at a yield"))

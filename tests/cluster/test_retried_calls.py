@@ -1,16 +1,17 @@
 """A journaled actor matches the calls of a retried task by their arguments, in any order."""
 
+import io
 import os
 import signal
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stderr
 
 import numpy as np
 import pytest
 
 import zray
 from tests.cluster import durable_methods
-from tests.printed import printed
 from tests.waiting import wait_until
 from zray import errors
 from zray.util.state import list_objects
@@ -128,10 +129,10 @@ def test_a_match_by_the_order_alone_warns(node, tmp_path):
         zray.get([ledger.book.remote([identity.remote(each)]) for each in items])
         return [zray.get(ledger.echo.remote([ref])) for ref in identity.map(items)]
 
-    with printed() as output:
+    with redirect_stderr(io.StringIO()) as stderr:
         assert retried(tmp_path, work, "ab", "ab") == [*"ab"]
-        wait_until(lambda: output().count("Ledger.echo is matched"))
-        assert output().count("only by their order") == 1
+        wait_until(lambda: stderr.getvalue().count("Ledger.echo is matched"))
+        assert stderr.getvalue().count("only by their order") == 1
 
 
 @pytest.mark.parametrize("way", ["book", "book_all", "threads", "references"])

@@ -3,12 +3,14 @@
 import asyncio
 import datetime
 import gc
+import io
 import os
 import random
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stderr
 from functools import cached_property
 from types import SimpleNamespace
 
@@ -18,7 +20,6 @@ import pytest
 
 import zray
 from tests.cluster.durable_methods import ASYNC, PLAIN, World, create, get
-from tests.printed import printed
 from tests.waiting import wait_until
 from zray.errors import CallRecoveryError, SerializationError, UserError
 
@@ -310,11 +311,14 @@ def test_a_repeat_that_submits_tasks_outside_a_step_warns_once(kind, world):
         print(mark, "has ended", file=sys.stderr)
 
     actor = create(kind)
-    with printed() as output:
+    with redirect_stderr(io.StringIO()) as stderr:
         for mark, run, count in (("inside", zray.step, 0), ("outside", lambda each: each(), 1)):
             get(actor.run.remote(body, run, mark))
-            wait_until(lambda mark=mark: output().count(f"{mark} has ended"))
-            assert output().count("Runner.run runs again, and submits its tasks again") == count
+            wait_until(lambda mark=mark: stderr.getvalue().count(f"{mark} has ended"))
+            assert (
+                stderr.getvalue().count("Runner.run runs again, and submits its tasks again")
+                == count
+            )
 
 
 @pytest.mark.parametrize("kind", ["replay", "state", "key"])
@@ -350,9 +354,9 @@ def test_a_repeat_may_read_a_result_that_was_pending_when_it_was_passed(kind, wo
         world.mark("restarted")
         return zray.get([ref, reply])
 
-    with printed() as output:
+    with redirect_stderr(io.StringIO()) as stderr:
         assert get(create(kind).run.remote(body, create("state"))) == [None, None]
-        wait_until(lambda: output().count("while it was pending"))
+        wait_until(lambda: stderr.getvalue().count("while it was pending"))
 
 
 @ASYNC
