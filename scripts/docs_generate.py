@@ -1,4 +1,4 @@
-"""Generates the pages of docs/reference from the code's tables and docstrings."""
+"""Generates pages of the manual from the code's tables and docstrings."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import importlib
 import inspect
 import sys
 import textwrap
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGES = ROOT / "docs" / "reference"
+PAGES = ROOT / "docs"
 # Import this tree's zray, whether or not another one is installed.
 sys.path.insert(0, str(ROOT))
 
@@ -183,71 +183,68 @@ def readable(value: object) -> str:
 _AT_THE_LIMIT = {
     "waits": "The sender waits, or the rest of the work goes into the next batch.",
     "raises": "The operation, or the connection that asked for it, fails with a typed error.",
-    "rebuilds": "zray drops only what it can compute or fetch again, or what nothing needs.",
     "counts": "zray drops diagnostics or messages of a lossy topic, and counts or shows that.",
     "tunes": "Nothing fills up. The value selects between equivalent paths, or sets a delay.",
 }
-
-
-def _limit_rows(module_name: str, kinds: Collection[str]) -> list[tuple[str, str, str, str]]:
-    """Return the name, value, kind and docstring of a module's constants of these kinds."""
-    from tests.knobs import name_of
-
-    module = importlib.import_module(module_name)
-    rows = []
-    for name, expression, text in constants(Path(inspect.getfile(module)).read_text("utf-8")):
-        kind = expression.removeprefix("knobs.").partition("(")[0]
-        kind = kind if kind in _AT_THE_LIMIT else ""
-        if kind in kinds:
-            value = getattr(module, name)
-            is_size = "BYTES" in name.split("_") and not name.endswith("_PER_S")
-            shown = readable(value) if is_size else f"{value:,}".replace(",", " ")
-            rows.append((f"`{name_of(module_name, name)}`", shown, kind, text))
-    return rows
+_USERS_LIMITS = {
+    "Tasks and objects": """
+        INLINE_BYTES_MAX FUNCTION_BYTES_MAX OPTION_BYTES_MAX GENERATOR_BACKLOG_MAX LINEAGE_BYTES_MAX
+        protocol.ids.RETURN_INDEX_MAX client.deferred_calls._CALLS_MAX
+    """,
+    "Actors and topics": """
+        ACTOR_BACKLOG_BYTES_MAX KEPT_CALLS_BYTES_MAX actors.recovery.dedup_table.BYTES_MAX
+        actors.recovery.attempts._VALUES_MAX TOPIC_BACKLOG_MAX TOPIC_BACKLOG_BYTES_MAX
+        TOPIC_CONFLATED_BYTES_MAX util.collective.group_manager._RANKS_MAX
+    """,
+    "Files": "ENVIRONMENT_FILES_BYTES_MAX SCRIPT_MODULES_BYTES_MAX SCRIPT_MODULES_FILES_MAX",
+    "The gateway": """
+        GATEWAY_CALL_BYTES_MAX GATEWAY_CLIENT_CALLS_MAX GATEWAY_UNREAD_BYTES_MAX GATEWAY_BUFFERS_MAX
+        serialization.safe_codec._DEPTH_MAX
+    """,
+    "Nodes and clusters": """
+        WORKERS_MAX IPC_PATH_BYTES_MAX KV_VALUE_BYTES_MAX brokers.storage.store.KEY_BYTES_MAX
+        brokers.storage.lmdb_env.MAP_BYTES BUNDLES_MAX protocol.fields.LABELS_MAX net.acl.KEYS_MAX
+        net.tcp_connections.CONNECTIONS_MAX
+    """,
+    "Logs, metrics and queries": """
+        OUTPUT_BACKLOG_BYTES_MAX LOG_BYTES_MAX JOB_LOG_BYTES_MAX DETACHED_JOBS_KEPT EVENTS_MAX
+        ERRORS_KEPT_MAX METRIC_SERIES_MAX METRIC_TAGS_MAX METRIC_BUCKETS_MAX QUERY_ROWS_MAX
+        dashboard.subscribers.VIEWERS_MAX
+    """,
+}
+"""The limits that an ordinary program or operator can meet, by subject."""
 
 
 def limits_page() -> str:
-    """Return the page of the limits that users can meet, with their behaviour and invariants."""
-    from tests.knobs import limits as declared_limits
-    from zray.protocol import limits
+    """Return the page of the limits that users can meet, with their behaviour."""
+    from tests.knobs import limits
 
-    source = Path(inspect.getfile(limits)).read_text(encoding="utf-8")
-    rows = _limit_rows(limits.__name__, ("", *_AT_THE_LIMIT))
-    others = {each.module for each in declared_limits().values() if each.kind == "raises"}
-    errors = [
-        (name, value, text)
-        for module in sorted(others - {limits.__name__})
-        for name, value, _kind, text in _limit_rows(module, ("raises",))
-    ]
-    checks = [
-        (f"`{ast.unparse(node.test)}`", ast.literal_eval(node.msg) if node.msg else "")
-        for node in ast.parse(source).body
-        if isinstance(node, ast.Assert)
-    ]
+    def row(name: str) -> tuple[str, str, str, str]:
+        limit, constant = limits()[name], name.rpartition(".")[2]
+        module = importlib.import_module(limit.module)
+        (text,) = (
+            text for each, _, text in constants(inspect.getsource(module)) if each == constant
+        )
+        value = getattr(module, constant)
+        shown = readable(value) if "BYTES" in constant else f"{value:,}".replace(",", " ")
+        return f"`{name}`", shown, limit.kind, text
+
+    head = ("limit", "value", "at the limit", "meaning")
     return page(
         "Limits",
         "zray/protocol/limits.py and the other declarations of limits",
-        "zray bounds every queue, table and cache. A full one behaves in one of these ways, and a"
-        " test reaches each.",
+        "A program or an operator can meet the limits on this page. They are constants, and not"
+        " [options](options.md). In a clone, `python -m tests.knobs` also lists the internal ones.",
+        "",
+        "Only memory limits [the tasks and results](tasks.md#backpressure) that a program keeps,"
+        " and a cluster keeps [two small records](../internals/retention.md#rows) for good.",
         "",
         *table(("at the limit", "meaning"), _AT_THE_LIMIT.items()),
-        "The end of a name gives its unit or marks a bound: `_S` for seconds, `_US` for"
-        " microseconds, `_BYTES` and `_MAX`. These values are not [options](options.md).",
-        "",
-        "## Shared limits and timeouts",
-        "",
-        *table(("limit", "value", "at the limit", "why"), rows),
-        "## Other limits that raise an error",
-        "",
-        "Each name begins with the module that declares it. `python -m tests.knobs` in a clone"
-        " lists the remaining ones, which bound batches, caches and diagnostics.",
-        "",
-        *table(("limit", "value", "why"), errors),
-        "## Invariants",
-        "",
-        "These relations are checked when the module is imported.",
-        "",
-        *table(("relation", "why"), checks),
+        *(
+            line
+            for subject, names in _USERS_LIMITS.items()
+            for line in (f"## {subject}", "", *table(head, map(row, names.split())))
+        ),
     )
 
 
@@ -346,7 +343,7 @@ def state_page() -> str:
         " detail=False)`. Most classes also have `get_…(id)` and `summarize_…()`. All of"
         " them query every node. A row is a dict whose columns are also attributes. A"
         " filter is `(column, '=' or '!=', value)`, and compares text case-insensitively."
-        " To find out why something waits, see [Diagnose](../how-to/diagnose.md).",
+        " To find out why something waits, see [Test and debug](../guides/debugging.md).",
         "",
         "If a node does not answer within 2 s, the call raises StateMissingError, which"
         " names the node and has the other rows in `found`. With"
@@ -422,14 +419,14 @@ def whole_api_page() -> str:
 
 
 PAGE_MAKERS: dict[str, Callable[[], str]] = {
-    "api.md": whole_api_page,
-    "protocol.md": protocol_page,
-    "limits.md": limits_page,
-    "errors.md": errors_page,
-    "options.md": options_page,
-    "combinations.md": combinations_page,
-    "state.md": state_page,
-    "patches.md": patches_page,
+    "reference/api.md": whole_api_page,
+    "internals/protocol.md": protocol_page,
+    "reference/limits.md": limits_page,
+    "reference/errors.md": errors_page,
+    "reference/options.md": options_page,
+    "reference/combinations.md": combinations_page,
+    "reference/state.md": state_page,
+    "internals/patches.md": patches_page,
 }
 
 
@@ -441,7 +438,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--check", action="store_true", help="write nothing; fail on a stale page")
     table: Any = parser.parse_args(arguments)
-    PAGES.mkdir(parents=True, exist_ok=True)
     stale = []
     for name, make in PAGE_MAKERS.items():
         path, text = PAGES / name, make()

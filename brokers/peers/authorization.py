@@ -2,7 +2,7 @@
 
 A client or gateway may relay only messages of its own processes. A gateway's processes may only
 call actors, and the arguments must be plain data (zray/serialization/safe_codec.py), because a
-pickle is code. These checks never unpickle anything. See docs/explanation/threat-model.md.
+pickle is code. These checks never unpickle anything. See docs/internals/threat-model.md.
 """
 
 from __future__ import annotations

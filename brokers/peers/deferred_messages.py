@@ -3,7 +3,7 @@
 Nodes learn of a failover independently, so a successor may act for a dead node before this node
 knows of it. Such a message, and every later one from the same sender, waits until this node has
 caught up with the GCS node table. It is then validated like any other message. A node's own claim
-to be a successor is never trusted; see docs/explanation/threat-model.md.
+to be a successor is never trusted; see docs/internals/threat-model.md.
 """
 
 from __future__ import annotations

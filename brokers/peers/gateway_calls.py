@@ -3,7 +3,7 @@
 Nodes normally relay envelopes unopened. A gateway's envelopes are held until the message is
 complete and authorization.py has approved it, and are then relayed unchanged. No fragment is
 relayed earlier: combined with fragments of another message, it could form a message that was never
-inspected. See docs/explanation/threat-model.md.
+inspected. See docs/internals/threat-model.md.
 """
 
 from __future__ import annotations

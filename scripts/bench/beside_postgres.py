@@ -26,7 +26,7 @@ reaches it over a unix socket with 16 connections. Each system syncs a write bef
 A transfer is one transaction in PostgreSQL. In zray the payer commits its debit together with a
 one-way call, and the payee commits the credit afterwards. A history is a list in one key, which
 the shard pickles whole, so
-[keep a long history in several keys](../../how-to/keyed-actors.md#keep-a-long-history).
+[keep a long history in several keys](../../guides/keyed-actors.md#keep-a-long-history).
 
 The keys are limited by the Python interpreter, in the caller and in the shards, and no single
 function dominates their profile. About eight writes share a sync, and a thread for the sync has

@@ -71,7 +71,7 @@ ratios much less. A virtual machine's speed varies with its host's load, by a fa
 Compare only the figures of one table, and expect noise in the latencies.
 
 ```sh
-scripts/bench/run --readme --plots docs/explanation/plots --report docs/explanation/benchmarks.md
+scripts/bench/run --readme --plots docs/internals/plots --report docs/internals/benchmarks.md
 ```
 
 The benchmarks took {seconds:.0f} s in all, and each section names its machine and its commit.

@@ -34,7 +34,7 @@ from scripts.bench.report import (
 )
 
 ROOT = Path(__file__).resolve().parents[2]
-REPORT = ROOT / "docs/explanation/benchmarks.md"
+REPORT = ROOT / "docs/internals/benchmarks.md"
 BENCHMARKS = tuple(name for subject in SUBJECTS for name in subject.benchmarks)
 TIME_LIMIT_S = 180.0
 """A benchmark that takes longer is considered hung. A module may set its own TIME_LIMIT_S."""

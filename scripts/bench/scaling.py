@@ -1,6 +1,6 @@
 """Scaling: the cost of a task and of an idle node in real clusters of 2 to 32 nodes.
 
-The costs calibrate the bottleneck model of docs/explanation/scaling.md.
+The costs calibrate the bottleneck model of docs/internals/scaling.md.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ command -v nft >/dev/null || packages+=(nftables)
 cc -include zmq.h -include msgpack.h -E -x c /dev/null >/dev/null 2>&1 ||
   packages+=(gcc libc6-dev libzmq3-dev libmsgpack-dev)
 command -v npm >/dev/null || packages+=(nodejs npm)
+command -v curl >/dev/null || packages+=(curl)
 command -v socat >/dev/null || packages+=(socat)
 command -v chromium >/dev/null || packages+=(chromium)
 install_programs() {

@@ -1,4 +1,4 @@
-"""Extracts, builds and runs the example clients of docs/how-to/any-language.md."""
+"""Builds and runs the example clients of docs/guides/any-language.md."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from tests.house.sources import ROOT
 from tests.house.test_readme import BLOCK
 
-PAGE = ROOT / "docs" / "how-to" / "any-language.md"
+PAGE = ROOT / "docs" / "guides" / "any-language.md"
 ENDPOINT = "tcp://127.0.0.1:7070"
 """The gateway's endpoint in the page."""
 PACKAGES = Path(__file__).with_name("node_modules")
@@ -100,7 +100,8 @@ def lacking(install: str) -> NoReturn:
 def _client(heading: str, name: str, main: str, install: str) -> Client:
     section = PAGE.read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2]
     blocks = BLOCK.findall(section.partition("\n## ")[0])
-    program, commands, printed = (text for _language, text in blocks)
+    program = (ROOT / "docs/examples/clients" / name).read_text(encoding="utf-8")
+    commands, printed = (text for _language, text in blocks)
     lines = (line for line in commands.splitlines() if " install " not in line)
     return Client(name, main, install, program, tuple(lines), printed)
 

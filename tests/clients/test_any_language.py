@@ -1,4 +1,4 @@
-"""Tests the example clients of docs/how-to/any-language.md.
+"""Tests the example clients of docs/guides/any-language.md.
 
 They run against the gateway that the page starts, and against a ROUTER that replies late.
 """

@@ -1,4 +1,4 @@
-"""Kills the training program of docs/how-to/durable.md, and compares it with a run without zray."""
+"""Kills the training program of docs/guides/durable.md, and compares it with a run without zray."""
 
 import random
 import time
@@ -17,7 +17,7 @@ KILLS = 10
 @pytest.mark.long  # CI kills the PPO example once, and compares its weights.
 def test_ten_kills_of_all_processes_change_no_bit_of_the_weights(place):
     torch = pytest.importorskip("torch")
-    page = (ROOT / "docs" / "how-to" / "durable.md").read_text()
+    page = (ROOT / "docs" / "guides" / "durable.md").read_text()
     program = page.partition("```python\n")[2].partition("```")[0]
     rng, answered, startup_s = random.Random(), 0, 0.0
     endless = program.replace("while step < 4000:", "while True:")  # No kill comes too late.

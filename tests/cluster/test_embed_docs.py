@@ -1,4 +1,4 @@
-"""Runs the service in docs/how-to/embed.md, with and without the lines that add zray.
+"""Runs the service in docs/guides/embed.md, with and without the lines that add zray.
 
 The tests assemble the page's code blocks as a reader would. tests/house/test_readme.py runs the
 page's asyncio program.
@@ -19,7 +19,7 @@ from tests.cluster.nodes import Place
 from tests.house.sources import ROOT
 from tests.waiting import wait_until
 
-PAGE = (ROOT / "docs" / "how-to" / "embed.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "guides" / "embed.md").read_text(encoding="utf-8")
 ENDPOINT = "tcp://127.0.0.1:7071"
 PATIENCE_MS = 20_000
 

@@ -6,7 +6,7 @@ import pytest
 import zray
 from tests.cluster.observing import wait_for_empty_store
 
-# Limits from docs/reference/limits.md.
+# Limits from zray/protocol/limits.py.
 ALONG_BYTES_MAX = 512
 
 pytestmark = [

@@ -12,7 +12,7 @@ from zray.errors import GcsError, OptionError
 from zray.util import kv
 from zray.util.placement_group import placement_group
 
-# Limits from docs/reference/limits.md.
+# Limits from zray/protocol/limits.py.
 KV_VALUE_BYTES_MAX = 64 << 20
 OPTION_BYTES_MAX = 16 << 20
 

@@ -1,4 +1,4 @@
-"""The value contract of docs/explanation/guarantees.md for arguments, results and deferred calls.
+"""The value contract of docs/guarantees/tasks.md for arguments, results and deferred calls.
 
 tests/differential checks the same contract with random programs.
 """
@@ -15,7 +15,7 @@ import pytest
 import zray
 from tests.cluster.observing import store
 
-# Limits from docs/reference/limits.md.
+# Limits from zray/protocol/limits.py.
 INLINE_BYTES_MAX = 64 << 10
 SLAB_PART_BYTES_MIN = 8 << 10
 SLAB_PART_BYTES_MAX = 256 << 10

@@ -1,4 +1,4 @@
-"""Runs the application of docs/how-to/web-servers.md under uvicorn, with two workers."""
+"""Runs the application of docs/guides/web-servers.md under uvicorn, with two workers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.cluster.nodes import Place
 from tests.house.sources import ROOT
 from tests.waiting import wait_until
 
-PAGE = (ROOT / "docs" / "how-to" / "web-servers.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "guides" / "web-servers.md").read_text(encoding="utf-8")
 FASTAPI = '''
 """The part of FastAPI that the page uses. FastAPI is a layer on Starlette."""
 import sys

@@ -26,7 +26,7 @@ from zray.net.curve import ClusterKeys
 yaml = pytest.importorskip("yaml")
 
 MANIFEST = DEPLOY / "kubernetes.yaml"
-PAGE = ROOT / "docs" / "how-to" / "deploy-kubernetes.md"
+PAGE = ROOT / "docs" / "operate" / "deploy.md"
 PROBES = ("startupProbe", "readinessProbe", "livenessProbe")
 
 

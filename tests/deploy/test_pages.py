@@ -10,19 +10,19 @@ from tests.house.sources import ROOT, python_files
 from zray.protocol import messages, peer_messages
 from zray.protocol.codec import kinds_of, name_of
 
-EXPLANATION = ROOT / "docs" / "explanation"
+INTERNALS = ROOT / "docs" / "internals"
 CLUSTER = (
     *("architecture.md", "scheduling.md", "objects.md", "gcs.md", "cluster.md", "failover.md"),
     *("placement-groups.md", "no-two-copies.md"),
 )
 PAGES = [
-    *(EXPLANATION / name for name in ("threat-model.md", *CLUSTER)),
-    *sorted((ROOT / "docs" / "how-to").glob("deploy-*.md")),
+    *(INTERNALS / name for name in ("threat-model.md", *CLUSTER)),
+    ROOT / "docs" / "operate" / "deploy.md",
 ]
 
 
 def text_of(name: str) -> str:
-    return (EXPLANATION / name).read_text(encoding="utf-8")
+    return (INTERNALS / name).read_text(encoding="utf-8")
 
 
 def quoted(text: str) -> set[str]:

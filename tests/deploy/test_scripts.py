@@ -12,13 +12,7 @@ from tests.deploy.fakes import DEPLOY, check_shell
 from tests.house.sources import ROOT, walk
 
 SCRIPTS = ("slurm.sh", "ssh-launch")
-HOW_TO = {
-    "slurm.sh": "deploy-slurm.md",
-    "ssh-launch": "deploy-ssh.md",
-    "kubernetes.yaml": "deploy-kubernetes.md",
-    "kubernetes-autoscale.yaml": "deploy-kubernetes.md",
-    "systemd": "deploy-systemd.md",
-}
+PAGE = "docs/operate/deploy.md"
 HARMFUL = {
     r"\beval\b": "runs words that came from elsewhere",
     r"`": "is $(...) that cannot be nested",
@@ -55,19 +49,14 @@ def test_a_script_stops_at_its_first_error_and_has_no_unsafe_constructs(name):
 
 def test_every_deployment_file_and_its_page_link_to_each_other():
     there = {path.relative_to(DEPLOY).parts[0] for path in walk(DEPLOY)}
-    assert there == set(HOW_TO)
-    for name, page in HOW_TO.items():
-        text = (ROOT / "docs" / "how-to" / page).read_text(encoding="utf-8")
+    assert there
+    text = (ROOT / PAGE).read_text(encoding="utf-8")
+    for name in there:
         assert f"scripts/deploy/{name}" in text
         files = [DEPLOY / name] if (DEPLOY / name).is_file() else list(_units(DEPLOY / name))
         for file in files:
-            assert f"docs/how-to/{page}" in file.read_text(encoding="utf-8"), file
+            assert PAGE in file.read_text(encoding="utf-8"), file
 
 
 def _units(folder: Path) -> list[Path]:
     return [path for path in walk(folder) if path.suffix == ".service"]
-
-
-def test_the_how_to_index_lists_the_deployment_pages():
-    listed = (ROOT / "docs" / "how-to" / "README.md").read_text(encoding="utf-8")
-    assert [page for page in HOW_TO.values() if f"({page})" not in listed] == []

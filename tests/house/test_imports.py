@@ -1,4 +1,4 @@
-"""Checks the import rules of docs/explanation/architecture.md on the syntax trees.
+"""Checks the import rules of docs/internals/architecture.md on the syntax trees.
 
 The rules cover the layers, the separation of brokers and actors, the libraries that only one
 package may use, and the purity of the state machines.

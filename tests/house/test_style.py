@@ -1,4 +1,4 @@
-"""Checks the rules of docs/explanation/style.md that ruff does not check."""
+"""Checks the rules of docs/internals/style.md that ruff does not check."""
 
 from __future__ import annotations
 

@@ -439,7 +439,7 @@ def test_a_served_object_knows_the_client_of_a_gateway_that_has_only_a_gateway_k
 def test_the_manuals_room_knows_who_is_present_even_if_the_gateway_is_killed(
     start: Start, connect: Connect
 ):
-    page = (ROOT / "docs" / "how-to" / "any-language.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "guides" / "any-language.md").read_text(encoding="utf-8")
     program = page.partition("\n## Know who is calling\n")[2].partition("```py\n")[2]
     names: dict[str, Any] = {"__name__": "__main__"}
     exec(program.partition("zray.init(")[0], names)

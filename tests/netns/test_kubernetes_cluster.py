@@ -46,7 +46,7 @@ print("count:", zray.get(counter.add.remote(), timeout=120))
 
 
 class Operator:
-    """Does what docs/how-to/deploy-kubernetes.md describes."""
+    """Does what docs/operate/deploy.md describes."""
 
     def __init__(self, plane: ControlPlane, kubelet: Kubelet) -> None:
         self.plane, self.kubelet, self.kubectl = plane, kubelet, plane.kubectl

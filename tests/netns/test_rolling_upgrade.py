@@ -1,4 +1,4 @@
-"""Follows docs/how-to/upgrade.md on three voters, while customers use the order service."""
+"""Follows docs/operate/upgrade.md on three voters, while customers use the order service."""
 
 import json
 

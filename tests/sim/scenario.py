@@ -12,7 +12,7 @@ Virtual time passes whenever the test blocks, in a call of zray or in one of the
 Each node checks its invariants as it runs. At the end all faults are healed and all drivers exit,
 and nothing may be left that no detached actor explains. A failure shows the trace.
 
-docs/explanation/simulation.md says what is real, and programs.py has what a task or method uses
+docs/internals/simulation.md says what is real, and programs.py has what a task or method uses
 instead of `time` and `os`.
 """
 

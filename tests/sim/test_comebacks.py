@@ -17,7 +17,7 @@ REVIVABLE = {"recovery": "state", **DETACHED}
 
 
 def table():
-    page = (ROOT / "docs/explanation/addresses.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/guarantees/actors.md").read_text(encoding="utf-8")
     lines = page[page.index("| way of coming back |") :].partition("\n\n")[0].splitlines()
     (_, *columns), _rule, *rows = (line[2:-2].split(" | ") for line in lines)
     return {way: dict(zip(columns, cells, strict=True)) for way, *cells in rows}

@@ -19,7 +19,7 @@ _SETTLED_S = 15.0
 
 def entries():
     """Return (options, failure, result) for each cell, in an order that mixes rows and columns."""
-    page = (ROOT / "docs/how-to/failures.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/durability.md").read_text(encoding="utf-8")
     lines = page[page.index("| options |") :].partition("\n\n")[0].splitlines()
     (_, *failures), _rule, *rows = (line[2:-2].split(" | ") for line in lines)
     cells = [

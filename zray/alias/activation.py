@@ -21,7 +21,7 @@ def install_as_ray() -> None:
     """Make ``import ray`` load zray in this process, its workers and its subprocesses.
 
     Call this function before importing a library that uses Ray. Calling it again has no effect.
-    ``zray-node run --as-ray`` does the same for a script (docs/how-to/import-ray.md).
+    ``zray-node run --as-ray`` does the same for a script (docs/guides/from-ray.md).
 
     Raises:
         UserError: this process has already imported the real Ray.

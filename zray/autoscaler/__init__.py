@@ -2,7 +2,7 @@
 
 It is a process beside one node. Twice a second it polls all nodes, passes their reports to a state
 machine, and carries out the commands. Its only lasting state is in the GCS, so it may be killed at
-any moment. See docs/explanation/autoscaling.md.
+any moment. See docs/internals/autoscaling.md.
 
     backlog.py    Estimates how many queued tasks are worth new nodes.
     packing.py    Packs the demand into nodes and node types.

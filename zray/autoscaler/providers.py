@@ -163,7 +163,7 @@ def _squeue(clusters: str, *options: str) -> str:
 
 
 class CommandProvider:
-    """Runs the user's two commands. docs/how-to/autoscale.md has their contract."""
+    """Runs the user's two commands. docs/operate/autoscale.md has their contract."""
 
     poll_s = math.inf
 

@@ -1,7 +1,7 @@
 """Encodes call arguments as plain data, which the receiver decodes without unpickling.
 
 Gateways send such calls, and data-only actors accept nothing else. An unsuitable argument is
-rejected here, so that the caller gets a clear error (docs/explanation/threat-model.md, "Roles").
+rejected here, so that the caller gets a clear error (docs/internals/threat-model.md, "Roles").
 """
 
 from __future__ import annotations

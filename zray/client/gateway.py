@@ -3,7 +3,7 @@
 Arguments are encoded so that no receiver unpickles them (zray/serialization/safe_codec.py). Any
 operation that would send code, or create or kill something, is refused here so that the program
 gets a clear error. The nodes check again, because they do not trust this process
-(docs/explanation/threat-model.md, "Roles").
+(docs/internals/threat-model.md, "Roles").
 """
 
 from __future__ import annotations

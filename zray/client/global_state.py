@@ -370,7 +370,7 @@ def init(
 ) -> Context:
     """Connect to a running node, or start an embedded node that exits with this program.
 
-    Omitted settings come from ZRAY_* variables, then from files (docs/how-to/configure.md).
+    Omitted settings come from ZRAY_* variables, then from files (docs/reference/settings.md).
 
     Args:
         address: "local" starts an embedded node. "auto" finds the newest node of `zray-node start`.
@@ -386,11 +386,11 @@ def init(
         log_to_driver: whether to print the output of workers. The default is true.
         errors_to_driver: whether to print unhandled errors and endless waits. The default is true.
         spill_directory: the directory for spilled objects. The default is the node's directory.
-        runtime_env: the default environment of tasks and actors (docs/how-to/environments.md).
+        runtime_env: the default environment of tasks and actors (docs/guides/environments.md).
         logging_level: the level of this process's "zray" logger. INFO shows which node is used.
         labels: the embedded node's labels, as a mapping from name to value.
         keys: the key directory for zray://, or "none" for no keys. The default is ~/.zray/cluster.
-        preload: modules that each node imports once for all workers (docs/how-to/preload.md).
+        preload: modules that each node imports once for all workers (docs/guides/environments.md).
         send_modules: whether the workers of a cluster get a snapshot of your modules.
             The default is true.
         _temp_dir: the parent of the node's directory. Keep it short: it holds Unix sockets.

@@ -1,6 +1,6 @@
 """Authorizes the dashboard's requests by their host, method, origin and token.
 
-docs/explanation/threat-model.md gives the reasons for these checks.
+docs/internals/threat-model.md gives the reasons for these checks.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 #
 # zray computes the number of workers, and the HorizontalPodAutoscaler applies it. Prometheus must
 # scrape the pod zray-autoscaler, and an adapter must offer zray_autoscaler_wanted_nodes as an
-# external metric. The image needs prometheus-client. See docs/how-to/deploy-kubernetes.md.
+# external metric. The image needs prometheus-client. See docs/operate/deploy.md.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:

@@ -7,7 +7,7 @@
 #
 # The Secret is created separately, so that no key ends up in a repository. Change the image to one
 # that has zray and your programs' dependencies. The sidecar container needs Kubernetes 1.29 or
-# newer. See docs/how-to/deploy-kubernetes.md.
+# newer. See docs/operate/deploy.md.
 apiVersion: v1
 kind: Service
 metadata:

@@ -13,7 +13,7 @@
 # The first node is the head and runs the program; the others join it. When the program ends,
 # however it ends, all of them stop. `zray-node` must be on PATH on every node, and all nodes must
 # share the directory in which sbatch is called, because it holds the job's keys while the job runs.
-# See docs/how-to/deploy-slurm.md.
+# See docs/operate/deploy.md.
 set -euo pipefail
 
 START_TIMEOUT_S=120

@@ -1,4 +1,4 @@
-"""The roles of cluster members (docs/explanation/threat-model.md).
+"""The roles of cluster members (docs/internals/threat-model.md).
 
 A member's key determines its role, and a member may claim a less privileged one. peer_messages.py
 lists the roles that may send each message.

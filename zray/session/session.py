@@ -1,6 +1,6 @@
 """The state machine of a client: references, tasks, actor calls and streams.
 
-Session has one handler for each message that reaches a client (docs/reference/protocol.md), and
+Session has one handler for each message that reaches a client (docs/internals/protocol.md), and
 turns the death of a process into retries or errors. It does no I/O and never unpickles.
 """
 
