@@ -233,8 +233,8 @@ def limits_page() -> str:
     return page(
         "Limits",
         "zray/protocol/limits.py and the other declarations of limits",
-        "A program or an operator can meet the limits on this page. They are constants, and not"
-        " [options](options.md). In a clone, `python -m tests.knobs` also lists the internal ones.",
+        "A program or an operator can meet the limits on this page. Only the defaults among them"
+        " can be changed. In a clone, `python -m tests.knobs` also lists the internal ones.",
         "",
         "Only memory limits [the tasks and results](tasks.md#backpressure) that a program keeps,"
         " and a cluster keeps [two small records](../internals/retention.md#rows) for good.",

@@ -29,8 +29,8 @@ the shard pickles whole, so
 [keep a long history in several keys](../../guides/keyed-actors.md#keep-a-long-history).
 
 The keys are limited by the Python interpreter, in the caller and in the shards, and no single
-function dominates their profile. About eight writes share a sync, and a thread for the sync has
-gained nothing. A transfer takes two turns and an exactly-once call. With a replica, about five
+function dominates their profile. About eight writes share a sync.
+A transfer takes two turns and an exactly-once call. With a replica, about five
 writes share two syncs and a round trip. The bytes of a read are the node's, not the shard's."""
 TIME_LIMIT_S = 1800.0
 ROUNDS = 3

@@ -17,7 +17,7 @@ import zmq
 import zray
 from scripts.bench import measuring
 from scripts.bench.bench_node import Bench, started_node
-from scripts.bench.curve import Curve, Row
+from scripts.bench.curve import Curve, Row, number
 from scripts.bench.ray_isolation import RAY_VARIABLE, isolated_command
 from zray.testing import Cluster
 
@@ -150,6 +150,7 @@ def measure(bench: Bench) -> list[Curve]:
         figures = _ray_figures(python, bench.folder)
         for row in rows:
             row[RAY_COLUMN] = figures[str(row["what"])]
+            row["ratio of Ray Compiled Graphs"] = number(row[RAY_COLUMN]) / number(row["raw µs"])
         curve.note += (
             f" Ray {figures['version']} runs afterwards in the same run, with the Python in"
             f" `{RAY_VARIABLE}`, in a network namespace of its own."

@@ -127,8 +127,6 @@ def main(arguments: list[str]) -> int:
             page.write_text(text, encoding="utf-8")
     if options.readme:
         write_readme(ROOT / "README.md", results)
-    if options.readme or options.update:
-        write_postgres_row(ROOT / "README.md")
     if options.json:
         print(json.dumps(plain(results), indent=2))
     elif targets := summary.table(results):
@@ -165,15 +163,10 @@ def stored_results(stored: dict[str, Any]) -> list[Result]:
 
 def write_readme(path: Path, results: list[Result]) -> None:
     """Replace the README's headline figures with those of this run."""
-    source = f"Measured on {machine()}:"
+    source = f"Measured in one run on {machine()}:"
     lines = f"{source}\n\n{summary.headlines(results)}"
-    path.write_text(summary.rewritten(path.read_text(encoding="utf-8"), lines), encoding="utf-8")
-
-
-def write_postgres_row(path: Path) -> None:
-    """Copy the manual's comparison with PostgreSQL into the README's table."""
-    results = stored_results(json.loads(REPORT.with_suffix(".json").read_text("utf-8")))
-    path.write_text(summary.with_postgres_row(path.read_text("utf-8"), results), encoding="utf-8")
+    text = summary.rewritten(path.read_text(encoding="utf-8"), lines)
+    path.write_text(summary.with_postgres_row(text, results), encoding="utf-8")
 
 
 def plain(results: list[Result]) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """Shuffle: a group-by and a sort, compared with two bare processes that exchange files.
 
-These are the programs of docs/guides/large-arrays.md with more rows.
+The sort is that of docs/guides/large-arrays.md with more rows.
 """
 
 from __future__ import annotations

@@ -111,6 +111,12 @@ def test_a_missing_postgres_server_is_named_with_advice(monkeypatch, tmp_path):
     assert "apt-get install postgresql" in postgres_server.what_is_missing()
 
 
+def test_a_table_that_measures_a_call_again_shows_only_its_ratios():
+    row = {"what": "call", "p50 µs": 234, "per s": 3812, "ratio": 1.63}
+    assert "| call | 1.63 |" in report.tables(answer("calls", "", row))
+    assert "| call | 234 | 3,812 | 1.63 |" in report.tables(answer("gcs", "", row))
+
+
 def test_an_update_replaces_one_section_or_appends_it():
     first, last = "# Page\n\n## A\n\na\n", "\n## C\n\nc\n"
     old, new = "\n## B\n\n### Table\n\nold\n", "\n## B\n\nabout\n\nsource\n"
