@@ -497,7 +497,8 @@ class Cluster:
         if Role.NODE not in (role, self.role):  # No driver connects to the ports of another.
             address = outbound_only_address(peer)
             link, details.bulk = address.encode(), BulkPort(address, details.bulk.name)
-        if peer not in self.members and not self._make_room(sender, link, role):
+        is_early = details.gcs is not None and self.gcs_service.awaits_rival(details.gcs)
+        if peer not in self.members and (is_early or not self._make_room(sender, link, role)):
             self.inbox.end(sender.stream)  # The peer will try again.
             return
         if details.gcs is not None and role is Role.NODE:

@@ -38,6 +38,7 @@ from ..raft.configuration import (
 )
 from ..raft.log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, HardState, LogEntry
 from ..raft.messages import (
+    Heartbeat,
     InstallSnapshot,
     InstallSnapshotResponse,
     RaftMessage,
@@ -149,6 +150,9 @@ class RaftNode:
         """The address from which each member last sent a message."""
         self._foreign_members: set[bytes] = set()
         """The members of other clusters that were already logged."""
+        self.rival_leader = ""
+        """The address of another cluster's leader that has a member at this sole member's address.
+        """
         hard_state = store.hard_state
         config = stored_config(store)
         sole_config = Configuration(
@@ -196,6 +200,7 @@ class RaftNode:
         """
         message = decode_raft_message(frame)
         if message.to != self.voter_id:
+            self._detect_rival(message)
             return  # The message is for an earlier member at this address.
         if not self._accepts(message):
             return
@@ -207,6 +212,13 @@ class RaftNode:
             self._handle_install_snapshot(message.sender, message.rpc)
         elif isinstance(message.rpc, InstallSnapshotResponse):
             self._handle_snapshot_response(message.sender, message.rpc.chunk_number, now)
+
+    def _detect_rival(self, message: RaftMessage) -> None:
+        """Detect a split brain: this member has lost its disk, and has founded a second cluster."""
+        is_alone = [*self.raft.config.addresses] == [self.voter_id]
+        is_foreign = not descends_from(self.cluster_ids, message.cluster_ids)
+        if is_alone and is_foreign and isinstance(message.rpc, Heartbeat):
+            self.rival_leader = message.address
 
     @property
     def cluster_ids(self) -> tuple[bytes, ...]:

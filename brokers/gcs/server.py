@@ -298,11 +298,10 @@ class GcsServer:
         """Send [term, leader, voters] to the local node whenever it changes.
 
         A follower repeats the message periodically, because it is the node's only sign that this
-        process is alive. If the disk is slow, the seconds of its sync follow as a fourth field.
+        process is alive. The seconds of a slow sync, the cluster ids and the rival leader follow.
         """
-        leader_info: tuple[object, ...] = self.raft_node.leader_info
-        if slow_s := self._heartbeat_thread.timer.slow_s(now):
-            leader_info += (round(slow_s, 1),)
+        member, slow_s = self.raft_node, round(self._heartbeat_thread.timer.slow_s(now), 1)
+        leader_info = (*member.leader_info, slow_s, member.cluster_ids, member.rival_leader)
         is_due = self.raft_node.leader is None and now >= self._leader_info_due_at
         if self._node_connection and (leader_info != self._sent_leader_info or is_due):
             self._sent_leader_info, self._leader_info_due_at = (

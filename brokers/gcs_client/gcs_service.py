@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
+_RIVAL_WAIT_S = 10.0
+"""The time that the other voters of a head's former cluster get to show that they have a leader."""
 _LIST_LEARNERS_S = 2.0
 
 
@@ -78,6 +80,7 @@ class GcsService:
         self._learners: list[str] = []
         """The addresses of the learners, which replicate the tables without voting."""
         self._list_learners_at = 0.0
+        self._rival_deadline: float | None = None
         self._awaited = ""
         """The last log line about the voters that this node waits for."""
         self.voters = VoterAdmin(cluster)
@@ -151,6 +154,25 @@ class GcsService:
         )
 
     # -- leader discovery ------------------------------------------------------------------------
+
+    def awaits_rival(self, location: tuple[int, str, list[str]]) -> bool:
+        """Return whether a sole voter must not yet answer a node that counts it among three voters.
+
+        A head that has lost its disk has the higher term, and would draw that node away from a live
+        cluster. That cluster's leader stops this head meanwhile (RaftNode.rival_leader).
+        """
+        tracker, proxy, now = (
+            self.leader_tracker,
+            self._cluster.gcs_proxy,
+            self._cluster.node.loop.now,
+        )
+        _term, _leader, voters = location
+        if proxy is None or not proxy.process.cluster or proxy.is_recovered:
+            return False
+        if tracker.voters != [tracker.own] or len(voters) < 3 or tracker.own not in voters:
+            return False
+        self._rival_deadline = self._rival_deadline or now + _RIVAL_WAIT_S
+        return now < self._rival_deadline
 
     def on_hello(self, address: str, location: tuple[int, str, list[str]]) -> None:
         """Apply the GCS location that a node has sent in its LINK_HELLO."""

@@ -158,7 +158,7 @@ class GcsProcess:
         self.voter = b""
         """The process's voter id."""
         self.cluster = ""
-        """The id of the cluster whose tables the process had at its start, or ""."""
+        """The id of the cluster whose tables the process has, or ""."""
         self.has_other_voters = False
         """Whether there are other voters. If so, a wiped directory must not found a new cluster."""
         self._extra_args = [

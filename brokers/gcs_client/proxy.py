@@ -15,6 +15,7 @@ dead. It may still reach the GCS, which tells it that it is fenced.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -124,6 +125,8 @@ class GcsProxy:
         self._is_leader = False
         """Whether the process has reported that it leads. Its replies then show that it is alive.
         """
+        self.is_recovered = False
+        """Whether the process's cluster was founded from the tables of an earlier one."""
         self.slow_sync_s = 0.0
         """The duration of the process's current or recent sync if that is slow, and else 0."""
         self._subscribe_at = loop.now
@@ -331,8 +334,22 @@ class GcsProxy:
             self._handle_leader_info(*unpack_plain(frames[1]))
 
     def _handle_leader_info(
-        self, term: int, leader: str, voters: list[str], slow_sync_s: float = 0.0
+        self,
+        term: int,
+        leader: str,
+        voters: list[str],
+        slow_sync_s: float = 0.0,
+        cluster_ids: Sequence[bytes] = (),
+        rival_leader: str = "",
     ) -> None:
+        if cluster_ids:  # A voter that has started empty must not join another cluster either.
+            self.process.cluster, self.is_recovered = cluster_ids[0].hex(), len(cluster_ids) > 1
+        if rival := rival_leader.removeprefix("tcp://"):
+            self._loop.stop(
+                f"this head has created a second cluster, and its former one still runs at {rival}."
+                f" Move {self.process.directory} away, and start this node with `--join {rival}"
+                " --voter` in place of --head"
+            )
         self.slow_sync_s = slow_sync_s
         was_leader, self._is_leader = self._is_leader, leader == self._leader_tracker.own
         self._cluster.gcs_service.on_local_leader(term, leader, voters)

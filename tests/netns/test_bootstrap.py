@@ -76,3 +76,25 @@ def test_two_empty_voters_wait_until_the_tables_of_the_third_are_recovered(three
     start(a, b, c)
     await_three_voters(a)
     assert a.python(KV.format("get('key')")).wait() == "b'kept'"
+
+
+@pytest.mark.parametrize("has_quorum", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_no_voter_follows_a_plain_head_that_has_lost_its_disk(three, has_quorum):
+    a, b, c = three
+    if not has_quorum:
+        c.power_off()
+    lose_disk(a)
+    a.spawn_node("--head", "--host", "0.0.0.0", "--advertise", "a").wait(check=False)
+    if has_quorum:
+        wait_until(lambda: "a second cluster" in a.node_log() and not a.daemons(), 30)
+        assert b.python(KV.format("get('key')")).wait() == "b'kept'"
+        shutil.rmtree(a.path(f"{NODE_DIRECTORY}/cluster-gcs"))
+        a.spawn_node(
+            "--join", f"b:{PORT}", "--voter", "--host", "0.0.0.0", "--advertise", "a"
+        ).wait()
+        await_three_voters(a)
+    else:
+        wait_until(lambda: "gcs recover" in b.node_log() and not b.daemons(), 60)
+        a.power_off()
+        shutil.rmtree(b.path(NODE_DIRECTORY))
+        assert "creates a new, empty cluster" in b.spawn_node("--head").wait()

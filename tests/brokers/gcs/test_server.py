@@ -354,7 +354,7 @@ def test_a_node_is_notified_of_the_leader_and_each_restart_raises_the_term(gcs, 
         one = driven(NODE)
         assert one.link.send(b"", encode(WatchLeader()))
         one.until(lambda told=one.news: told)
-        term, leader, voters = one.news.pop()
+        term, leader, voters, *_rest = one.news.pop()
         assert (leader, voters) == (ADDRESS, [ADDRESS])
         terms.append(term)
         voter = bytes.fromhex(gcs.report["voter"])
