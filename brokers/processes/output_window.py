@@ -4,6 +4,9 @@ Lines share the link with results, so only a window of them may be unacknowledge
 doubles while acknowledgements come quickly, and halves if they are late. The other lines wait in a
 queue, which drops and counts its oldest lines if it stays long, as CoDel does.
 
+Results overtake queued lines. The window therefore does not apply while the link keeps up: the
+whole queue leaves at once if the measured bandwidth delivers it within _CATCH_UP_S.
+
 The class is a state machine without I/O. remote_output.py is its I/O layer.
 """
 
@@ -23,6 +26,9 @@ _QUEUED_BYTES_MAX = knobs.counts(64 << 20)
 """The printed lines of one job that wait for a link. Older ones are dropped and counted."""
 _DELAY_S = 0.2
 """The target for the time that lines add to the round trip of a link."""
+_CATCH_UP_S = 1.0
+_UNMEASURED_BYTES = knobs.tunes(1 << 20)
+"""The printed lines that leave at once on a link that has shown no delay."""
 _BURST_S = 5.0
 """A line is dropped after this wait, if the queue exceeds OUTPUT_BACKLOG_BYTES_MAX."""
 
@@ -42,6 +48,8 @@ class OutputWindow:
         self.queue: deque[Chunk] = deque()
         self._queued_bytes = self.in_flight_bytes = 0
         self._window_bytes = 4 * CHUNK_BYTES
+        self._acked_bytes = self._acked_s = 0.0
+        """Exponentially weighted sums, whose ratio estimates the bandwidth."""
         self.dropped_lines = 0
         """The I/O layer reports this count ahead of the next chunk, and resets it."""
         self._late_bytes: int | None = None
@@ -71,10 +79,17 @@ class OutputWindow:
         limit_bytes = OUTPUT_BACKLOG_BYTES_MAX + (self._late_bytes or 0)
         while self._queued_bytes > limit_bytes and now > queue[0].queued_at + _BURST_S:
             self.dropped_lines += self._pop().line_count
-        while queue and self.in_flight_bytes < self._window_bytes:
+        keeps_up = self.in_flight_bytes + self._queued_bytes <= self._catch_up_bytes()
+        while queue and (keeps_up or self.in_flight_bytes < self._window_bytes):
             taken.append(self._pop().packed)
             self.in_flight_bytes += len(taken[-1])
         return taken
+
+    def _catch_up_bytes(self) -> float:
+        # A short sample may show only the burst of a token bucket.
+        measured = self._acked_bytes / max(self._acked_s, _DELAY_S / 4) * _CATCH_UP_S
+        assumed = _UNMEASURED_BYTES if self._acked_s < _DELAY_S else 0
+        return min(max(measured, assumed), OUTPUT_BACKLOG_BYTES_MAX)
 
     def take_last(self) -> list[bytes]:
         """Return one window of the newest messages, and drop the others. This ends a flush."""
@@ -87,6 +102,8 @@ class OutputWindow:
     def on_ack(self, nbytes: int, delay_s: float) -> None:
         """Free a part of the window. `delay_s` excludes the round trip of the idle link."""
         self.in_flight_bytes -= nbytes
+        self._acked_bytes = self._acked_bytes / 2 + nbytes
+        self._acked_s = self._acked_s / 2 + max(0.0, delay_s)
         if delay_s > _DELAY_S:
             self._window_bytes = max(self._window_bytes // 2, CHUNK_BYTES)
         elif 2 * delay_s < _DELAY_S and 2 * nbytes >= self._window_bytes:

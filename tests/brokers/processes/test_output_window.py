@@ -13,7 +13,7 @@ def window_with(count):
 
 
 def test_the_window_follows_the_delay():
-    window, sizes = window_with(100), []
+    window, sizes = window_with(400), []
     for delay_s in (0, 0, 1, 1, 1, 1, 1, 1):
         sizes.append(len(window.take(0.0)))
         window.on_ack(window.in_flight_bytes, delay_s)
@@ -42,3 +42,13 @@ def test_later_lines_do_not_make_those_of_a_flush_expire(count, dropped):
         sent += window.take(60.0)
         window.on_ack(window.in_flight_bytes, 1)
     assert (sent, window.dropped_lines) == ([bytes(CHUNK_BYTES)] * (count - dropped // 10), dropped)
+
+
+@pytest.mark.parametrize(("delay_s", "count", "sent"), [(0.01, 200, 200), (2, 50, 2)])
+def test_no_line_waits_while_the_link_keeps_up(delay_s, count, sent):
+    window = window_with(50)
+    assert len(window.take(0.0)) == 50
+    window.on_ack(window.in_flight_bytes, delay_s)
+    for _ in range(count):
+        window.put(Chunk(bytes(CHUNK_BYTES), 10, 0.0))
+    assert len(window.take(0.0)) == sent
