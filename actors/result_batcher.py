@@ -402,8 +402,8 @@ def _among(reads: tuple[int, ...], numbers: Sequence[int]) -> tuple[int, ...]:
 def _split(outcomes: Sequence[bytes], *, is_remote: bool) -> Iterator[slice]:
     """Divide one caller's replies into messages. Those for another node avoid fragmentation.
 
-    The notice of this worker's death can overtake its relayed replies. The caller then discards an
-    incomplete message, and a journal may no longer have the replies in it.
+    The notice of this worker's death can overtake its relayed replies. The caller keeps only a few
+    incomplete messages of dead workers, and a journal may no longer have the replies in them.
     """
     for start in range(0, len(outcomes), CALLS_MAX):
         part, first = outcomes[start : start + CALLS_MAX], start

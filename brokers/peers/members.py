@@ -56,6 +56,8 @@ class Member(Struct):
     """The public key that the node has presented."""
     least_lag_s: float = math.inf
     """The least difference between the arrival of a worker's report and its time on that node."""
+    begun_messages: set[bytes] = set()
+    """The state of relay.admit_fragment()."""
 
 
 class LostNode(Struct):

@@ -85,6 +85,8 @@ class Relays:
 
     def filter_forwards(self, process: Process, calls: Sequence[Payload]) -> Iterator[bytes]:
         """Relay the FORWARDs among a process's RPCs and yield the others, keeping their order."""
+        if (output := self._cluster.node.log_forwarder).unsent:
+            output.flush()  # The printed lines of a call precede its result.
         forwards: list[Payload] = []
         for packed in calls:
             if packed[:2] == relay.FORWARD:
@@ -289,7 +291,10 @@ class Relays:
         source, undelivered = peer[:NODE_PREFIX_BYTES], self._undelivered
         try:
             for envelope in sealed:
-                undelivered.setdefault(check_envelope(envelope, source), []).append(envelope)
+                destination = check_envelope(envelope, source)
+                is_whole = relay.Reassembly.is_unfragmented(envelope)
+                if is_whole or relay.admit_fragment(envelope, self._members[peer].begun_messages):
+                    undelivered.setdefault(destination, []).append(envelope)
         except RemoteProtocolError as error:
             raise BreachError(str(error)) from None
         if len(sealed) > 1 and len(undelivered) > 1:

@@ -616,7 +616,7 @@ class DirectTransport:
             self._by_peer.pop(peer, None)
             self._pending_connects.pop(peer, None)
         if self._is_remote(peer):
-            self._reassembly.forget(peer)
+            self._reassembly.on_death(peer)
 
     def close(self) -> None:
         if self.closed:

@@ -44,6 +44,8 @@ _LENGTH32 = struct.Struct(">BI")
 _ARRAY32, _BIN32 = 0xDD, 0xC6
 FRAMES_MAX = knobs.raises(65_536)
 """The number of frames in a fragmented message between nodes. More are a protocol error."""
+_ORPHANS_MAX = knobs.tunes(16)
+"""The dead processes whose incomplete message a receiver keeps, because its rest may follow."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Annotated[list[bytes], msgspec.Meta(min_length=1)]).decode
 
@@ -134,6 +136,8 @@ class Reassembly:
     def __init__(self) -> None:
         self._partial: dict[ProcessId, list[memoryview]] = {}
         """The fragments of the incomplete message of each source."""
+        self._orphans: list[ProcessId] = []
+        """The dead sources with an incomplete message, in the order of their deaths."""
         self._undo: dict[ProcessId, list[memoryview]] = {}
         """The fragments that each changed source had at the last commit."""
         self.commit: Callable[[], None] = self._undo.clear
@@ -196,10 +200,29 @@ class Reassembly:
                     self._partial[source] = fragments
             self._undo.clear()
 
-    def forget(self, source: ProcessId) -> None:
-        """Discard the incomplete message of a process that has died."""
-        self._undo.pop(source, None)
-        self._partial.pop(source, None)
+    def on_death(self, source: ProcessId) -> None:
+        """Keep a dead process's incomplete message, because the notice may overtake its rest."""
+        others = [each for each in self._orphans if each != source]
+        orphans = [each for each in (*others, source) if each in self._partial]
+        for each in orphans[:-_ORPHANS_MAX]:
+            self._undo.pop(each, None)
+            self._partial.pop(each, None)
+        self._orphans = orphans[-_ORPHANS_MAX:]
+
+
+def admit_fragment(envelope: Buffer, begun: set[bytes]) -> bool:
+    """Return False for a fragment whose message has begun on an earlier link.
+
+    Its receiver could otherwise append it to the incomplete message from before the outage.
+
+    Args:
+        begun: the two addresses of each incomplete message on this link, which this call updates.
+    """
+    destination, source, fragment = _HEADER.unpack_from(envelope)
+    if fragment >> 1 and destination + source not in begun:
+        return False
+    (begun.add if fragment & _MORE else begun.discard)(destination + source)
+    return True
 
 
 def _unpack_body(body: Buffer) -> tuple[bytes, list[bytes]]:

@@ -68,7 +68,7 @@ class World:
         cluster = Mock(links=links, node=Mock(node_id=HERE, loop=loop))
         self.barrier = cluster.remote_objects.barrier = BorrowBarrier()
         self.members = cluster.members = Members(cluster)
-        self.members.update({node: Stub(link=node) for node in (B, C)})
+        self.members.update({node: Stub(link=node, begun_messages=set()) for node in (B, C)})
         self.members.send_header = self._send
         cluster.deliveries = Mock(
             send=self._deliver, backlog_bytes=lambda _process: self.backlog_bytes
@@ -403,3 +403,13 @@ def test_the_last_reply_to_a_fan_out_leaves_at_once(world, other_dies):
         world.forward(ME, *say(ME, AT_B, REPLY))
     world.forward(YOU, *say(YOU, AT_B, REPLY))
     assert send.call_args.args[-1] == 0
+
+
+def test_a_new_link_does_not_continue_a_message_of_the_old_one():
+    world = World()
+    cut, headless, whole = (seal(ME, AT_B, [each * (3 << 19)]) for each in (b"a", b"b", b"c"))
+    world.deliver(B, cut[:1])
+    world.members.update({B: Stub(link=B, begun_messages=set())})
+    world.deliver(B, [*headless[1:], *whole])
+    arrived = map(Reassembly().add, (each for _to, sealed in world.delivered for each in sealed))
+    assert [set(each[1]) for each in arrived if each] == [set(b"c")]

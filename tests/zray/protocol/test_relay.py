@@ -77,11 +77,17 @@ def test_a_gap_is_detected_and_the_next_message_arrives_whole():
     assert opened(reassembly, *seal(TO, ONE, [b"y" * 100])) == [(ONE, [b"y" * 100])]
 
 
-def test_the_partial_message_of_a_dead_process_is_discarded():
+def test_only_the_latest_dead_processes_can_complete_their_messages():
     reassembly = Reassembly()
     begun = seal(TO, ONE, [b"x" * 100])
     reassembly.add(begun[0])
-    reassembly.forget(ONE)
+    reassembly.on_death(ONE)
+    for number in range(relay._ORPHANS_MAX):
+        source = process_id(THERE, b"%4d" % number)
+        first, *rest = seal(TO, source, [b"y" * 100])
+        reassembly.add(first)
+        reassembly.on_death(source)
+    assert opened(reassembly, *rest) == [(source, [b"y" * 100])]
     with pytest.raises(RemoteProtocolError, match="fragment"):
         reassembly.add(begun[1])
 
