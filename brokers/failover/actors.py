@@ -155,6 +155,8 @@ class ActorFailover:
     def handle_actor_spec(self, owner_node: NodeId, spec: peer_messages.ReplicateActor) -> None:
         """Handle REPLICATE_ACTOR: store the spec of another node's actor."""
         previous = self.spec_replication.store_replica(owner_node, spec)
+        if previous is not None and spec.journal_at not in (previous.journal_node, owner_node):
+            self._cluster.journals.refuse_pending(spec.actor, owner_node)
         had_replica = previous is not None and previous.journal_node == owner_node
         if had_replica and spec.journal_at not in (owner_node, self._node.node_id):
             # The current journal is now on the executing node.

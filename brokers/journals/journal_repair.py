@@ -52,12 +52,20 @@ class JournalRepair:
         """Replace the local copy. Return the text of an error, or ""."""
         owned = self._node.actor_manager.actors.get(actor)
         previous = b"" if owned is None else owned.previous_node
-        node = previous if previous in self._members else replica_node
+        node = previous if previous in self._members else replica_node or b""
+        if not (problem := await self.copy_from(node, actor, is_primary=node == previous)):
+            _log.warning(
+                f"the damaged journal of actor {actor.hex()} is replaced from {node.hex()}"
+            )
+        return problem
+
+    async def copy_from(self, node: NodeId, actor: ActorId, *, is_primary: bool) -> str:
+        """Fetch a node's copy. Return the text of an error, or ""."""
         if not node or node not in self._members or actor in self.fetches:
             return _NO_COPY
         self._replication.stop(actor)
         self.fetches[actor] = fetch = _Fetch(node)
-        request = peer_messages.FetchJournal(actor=actor, is_primary=node == previous)
+        request = peer_messages.FetchJournal(actor=actor, is_primary=is_primary)
         try:
             reply = await self._members.request(node, request, peer_messages.JournalLinked)
             problem = reply.error or (await fetch.stored if fetch.stored else _NO_COPY)
@@ -68,7 +76,6 @@ class JournalRepair:
         if problem:
             drop_partial(journal_path(self._node.journal_directory, actor))
             return f"the copy on node {node.hex()} is no help: {problem}"
-        _log.warning(f"the damaged journal of actor {actor.hex()} is replaced from {node.hex()}")
         return ""
 
     def _on_part(self, peer: NodeId, message: peer_messages.JournalCopy, *data: Payload) -> None:

@@ -206,6 +206,10 @@ class JournalReplication:
         """Handle REPAIR_JOURNAL."""
         return await self._repair.fetch(actor, self._replica_node(actor))
 
+    async def fetch_primary(self, node: NodeId, actor: ActorId) -> str:
+        """Copy a new actor's journal to this owner node. Return the text of an error, or ""."""
+        return await self._repair.copy_from(node, actor, is_primary=True)
+
     def _replica_node(self, actor: ActorId) -> NodeId | None:
         owner_node = self._cluster.successors.owner_node_of(actor)
         return (
@@ -463,6 +467,13 @@ class JournalReplication:
             self._refuse(executing_node, actor, _reason_of(error))
             return
         self._on_stored(actor, part)
+
+    def refuse_pending(self, actor: ActorId, owner_node: NodeId) -> None:
+        """Refuse a part from before a move, whose late sync would mark a stale copy as current."""
+        source, _part = self._unacknowledged.get(actor, (b"", None))
+        if source == owner_node:
+            del self._unacknowledged[actor]
+            self._refuse(source, actor, _NOT_PLACED_HERE)
 
     def _is_source(self, node: NodeId, actor: ActorId) -> bool:
         return node in (

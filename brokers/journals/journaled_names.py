@@ -27,6 +27,8 @@ from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec, Found, Lifecycle
 
 from ..gcs_client.shared_tables import AddRef, FoundActor
+from ..resources.node_resources import read_request
+from ..resources.node_selection import read_where
 from . import revival_policy as policy
 from .journal_catalog import GcsCatalog, Snapshot
 from .journal_claims import Claim
@@ -162,10 +164,26 @@ class JournaledNames:
                 if claimed is not None:
                     revival.track(claimed)
                     source = next((node for node, at in others if at in claimed.holders), source)
+                    source = await self._movable_source(claimed, source)
                 revival.changed.notify_all()
                 return None if claimed is None else (source, claimed.lifecycle)
         is_free = await self._node.shared_tables.register_actor(actor, class_id, job, spec)
         return (b"", lifecycle) if is_free else None
+
+    async def _movable_source(self, record: JournalRecord, source: NodeId) -> NodeId:
+        """Fetch the journal if its node cannot run the actor, because only the owner can move it.
+
+        After a failed fetch the actor waits for `source`, and the scheduler warns of that.
+        """
+        node, cluster, spec = self._node, self._node.cluster, record.spec
+        table, where = node.scheduler.feasibility.table, read_where(spec.where)
+        if not (cluster and spec.survives_node and source in table.rows) or source == node.node_id:
+            return source
+        needs = where.amounts(read_request({**spec.placement, **spec.resources}))
+        if where.request(needs).may_run_on(table, source):
+            return source
+        problem = await cluster.journals.fetch_primary(source, record.actor)
+        return source if problem else node.node_id
 
     def _other_copies(
         self, record: JournalRecord | None, source: NodeId

@@ -207,3 +207,18 @@ def test_an_actor_resumes_after_its_nodes_have_restarted_without_the_head(cluste
     cluster.kill(head)
     cluster.run_until(lambda: one.dead and two.dead and len(cluster.nodes) == 2)
     assert add(cluster, cluster.restart(head)) == 1
+
+
+@pytest.mark.parametrize("resource", ["slot", "other"])
+@scenario
+def test_a_killed_actor_resumes_on_a_node_with_its_resources(cluster, resource):
+    head, one = cluster.start(), cluster.start(1, SLOT)
+    assert create(cluster, head, max_restarts=-1, **REPLICATED) == 0
+    third, _fourth = cluster.start(), cluster.start(1, {"other": 1})
+    with cluster.driver(head):
+        zray.kill(zray.get_actor("log"))
+    assert create(cluster, third, max_restarts=-1, **REPLICATED | {"resources": {resource: 1}}) == 1
+    cluster.kill(one, third)  # The head's copy from before the move must not count as current.
+    cluster.restart(one)
+    cluster.sleep(20)
+    assert add(cluster, head) == 2
