@@ -17,7 +17,7 @@ from collections.abc import Callable
 from zray.errors import RemoteProtocolError
 from zray.protocol.codec import encode, kinds_of, name_of
 from zray.protocol.detached_jobs import LOG_PREFIX, NAMESPACE
-from zray.protocol.journal_records import ENDED, RECORD_PREFIX
+from zray.protocol.journal_records import ENDED, RECORD_PREFIX, tombstone_key
 from zray.protocol.roles import Role, may_claim
 
 from . import commands, wire
@@ -179,7 +179,8 @@ def _is_own(role: Role, node: bytes, command: Command) -> bool | None:
                 op == "get"
                 or (table == "cluster" and key.startswith(job_key(prefix)))
                 or ((op, table) == ("delete", "cluster") and key.startswith(RECORD_PREFIX))
-                for op, table, key, *_value in _operations(command)
+                or (op, table, key, *value) == ("put", "cluster", tombstone_key(key), b"")
+                for op, table, key, *value in _operations(command)
             )
         case _:
             pass

@@ -11,8 +11,15 @@ from typing import Any, NamedTuple
 
 from zray import errors
 from zray.journal.journal_store import JournalStore
+from zray.protocol import version
 from zray.protocol.ids import ActorId
-from zray.protocol.journal_records import CATALOG_ID_KEY, CATALOG_PREFIX, JournalRecord, Manifest
+from zray.protocol.journal_records import (
+    CATALOG_ID_KEY,
+    CATALOG_PREFIX,
+    JournalRecord,
+    Manifest,
+    tombstone_key,
+)
 from zray.protocol.packing import packb, unpackb
 
 from ..gcs import commands as gcs_commands
@@ -55,6 +62,10 @@ class Catalog:
         if record is None or record.actor != actor:
             return False
         return await self.swap(key, Snapshot(self.catalog_id, record, 0), record.updated(changes))
+
+    async def may_have_deleted(self, key: bytes) -> bool:
+        """Return False only if no durable record of this key was deleted from version 6 on."""
+        return True
 
 
 class LocalCatalog(Catalog):
@@ -134,12 +145,19 @@ class GcsCatalog(Catalog):
             ["cluster", key, "revision", seen.revision],
             ["cluster", CATALOG_ID_KEY, "value", seen.catalog_id.encode()],
         ]
-        write = ["delete", "cluster", key]
+        writes, old = [["delete", "cluster", key]], seen.record
         if record is not None:
-            write = ["put", "cluster", key, record.pack()]
+            writes = [["put", "cluster", key, record.pack()]]
+        elif old and old.is_durable and (old.watermark or version.in_use() >= 6):
+            writes.append(["put", "cluster", tombstone_key(key), b""])
         # There is no timeout, because the caller could not tell whether the swap has happened.
-        is_swapped, _results = await self._request(gcs_commands.Transact(unchanged, [write], []))
+        is_swapped, _results = await self._request(gcs_commands.Transact(unchanged, writes, []))
         return bool(is_swapped)
+
+    async def may_have_deleted(self, key: bytes) -> bool:
+        exists = gcs_commands.Transact([["cluster", tombstone_key(key), "exists", None]], [], [])
+        has_tombstone, _results = await self._request(exists, timeout_s=REQUEST_TIMEOUT_S)
+        return bool(has_tombstone)
 
     async def update(self, key: bytes, actor: ActorId, changes: dict[str, Any]) -> bool:
         return bool(

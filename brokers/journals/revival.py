@@ -435,10 +435,30 @@ class Revival:
         for actor, copy in list(store.manifests.items()):
             if copy.record.key == key and policy.is_obsolete(copy, seen.catalog_id, seen.record):
                 try:
-                    store.remove(actor, sync=self._is_stopping)
-                    self._sync_later(store, copy.record)
+                    if not policy.needs_tombstone(copy, seen.record):
+                        store.remove(actor, sync=self._is_stopping)
+                        self._sync_later(store, copy.record)
+                    else:
+                        self._node.loop.spawn(self._remove_if_deleted(store, copy))
                 except OSError as error:
                     self._log_once(f"a retained journal cannot be accessed: {error}")
+
+    async def _remove_if_deleted(self, store: JournalStore, copy: Manifest) -> None:
+        """Keep a copy as a foreign one if the GCS has gone back to before its actor's creation."""
+        record = copy.record
+        try:
+            is_deleted = await self.catalog.may_have_deleted(record.key)
+            if store.manifests.get(record.actor) is not copy:
+                return
+            if is_deleted:
+                store.remove(record.actor, sync=self._is_stopping)
+            else:
+                self._log_once(f"the GCS comes from a disk snapshot without {record.label}")
+                foreign = Manifest(f"{copy.catalog_id}-before-rollback", record)
+                store.write_manifest(foreign, sync=self._is_stopping)
+            self._sync_later(store, record)
+        except (OSError, errors.GcsError) as error:  # The next sweep tries again.
+            self._log_once(f"the journal of {record.label} stays for now: {error}")
 
     # -- reviving --------------------------------------------------------------------------------
 

@@ -112,6 +112,12 @@ def is_obsolete(copy: Manifest, catalog_id: str, record: JournalRecord | None) -
     return copy.catalog_id == catalog_id and not is_uncommitted_claim
 
 
+def needs_tombstone(copy: Manifest, record: JournalRecord | None) -> bool:
+    """Return whether only a deletion, or else a rollback of the GCS, explains an obsolete copy."""
+    is_committed = copy.record.is_durable and bool(copy.record.watermark or copy.record.root)
+    return is_committed and (record is None or not record.previous)
+
+
 def is_sole_copy(copy: Manifest, own: Holder) -> bool:
     """Return whether no other directory can have a newer state than this copy."""
     is_standalone = copy.catalog_id == own.directory_id

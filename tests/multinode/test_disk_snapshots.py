@@ -87,3 +87,25 @@ def test_a_stop_records_the_last_call_and_a_salvage_accepts_the_old_state(place,
         shutil.copy(tmp_path / "new" / path.name, path)
     wait_until(lambda: "snapshot" not in problems(place, worker))
     assert add(head) == 4
+
+
+@pytest.mark.parametrize("options", [DURABLE, pytest.param(REPLICATED, marks=pytest.mark.long)])
+def test_a_gcs_from_before_the_creation_deletes_no_journal(place, options):
+    head = start(place, "a", "--head")
+    worker = start_worker(place, head)
+    place.run("delete-state", "x", "--namespace", "x")  # The catalog gets its id.
+    restore = snapshot(head)
+    total = create(head, **options, **ON_SLOT)
+    stop(place, worker)
+    stop(place, head)
+    restore()
+    head = start(place, "a", "--head")
+    worker = start_worker(place, head)
+    log = Path(worker["directory"], "node.log")
+    wait_until(lambda: "disk snapshot" in log.read_text() or not journals(worker))
+    assert journals(worker)
+    if options is DURABLE:
+        wait_until(lambda: "is revived" in log.read_text())
+        assert add(head) == total + 1
+    else:
+        assert "before its GCS was replaced" in problems(place, worker)

@@ -86,3 +86,19 @@ def test_a_missing_copy_fails_no_lookup_if_another_node_has_one(cluster, missing
         path.unlink()
     nodes = [*map(cluster.restart, nodes)]
     assert add(cluster, nodes[missing]) == 2
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+@scenario
+def test_a_deletion_during_the_absence_of_a_node_is_no_rollback(cluster, is_recreated):
+    head, one = cluster.start(), cluster.start(1, SLOT)
+    create(cluster, head, **REPLICATED)
+    cluster.sleep(5)
+    (journal,) = Path(one.directory).glob("*.journal")
+    cluster.kill(one)
+    with cluster.driver(head):
+        zray.kill(zray.get_actor("log"), delete_state=True)
+    if is_recreated:
+        assert create(cluster, head, durable=True) == 0
+    cluster.restart(one)
+    cluster.run_until(lambda: not journal.exists())

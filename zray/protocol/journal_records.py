@@ -18,6 +18,7 @@ CATALOG_PREFIX = b"journal"
 RECORD_PREFIX = CATALOG_PREFIX + b"\0"
 CATALOG_ID_KEY = CATALOG_PREFIX + b"-catalog"
 """The key of the catalog's random id. A restored or recovered cluster has a new one."""
+TOMBSTONE_PREFIX = b"deleted-journal\0"
 
 BACKUP_PART = "journal"
 """The kind of a backup's part that has [packed record, *the fields of a JournalPart]."""
@@ -32,6 +33,14 @@ revival, or was killed, has exited or has failed. ENDED is final for that actor.
 def record_key(namespace: str, name: str) -> bytes:
     """Return the catalog key of an actor's name."""
     return RECORD_PREFIX + blake2b(packb([namespace, name]), digest_size=16).digest()
+
+
+def tombstone_key(key: bytes) -> bytes:
+    """Return the key of the empty row that the deletion of a record leaves.
+
+    All names share 65,536 such rows, as in a Bloom filter. Only a missing row proves anything.
+    """
+    return TOMBSTONE_PREFIX + key[-2:]
 
 
 def catalog_key_of(spec: ActorSpec) -> bytes:
