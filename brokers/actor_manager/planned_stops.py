@@ -137,6 +137,8 @@ class PlannedStops:
 
     def stop_node(self, reason: str, timeout_s: float = UPGRADE_DRAIN_S) -> None:
         """Stop this node after the running calls of its actors, or after the timeout."""
+        if not self._stop_reason and 0 < self._node.version.current < Quiesce.since:
+            _log.info("a stop waits for calls only after `zray-node cluster-version --raise`")
         self._stop_reason = self._stop_reason or reason
         self.quiesce_node(timeout_s)
         self._stop_node_if_due()

@@ -186,3 +186,18 @@ def test_shards_move_between_this_release_and_the_last(place, tmp_path, staying,
     finally:
         for name in ("staying", "leaving", "owner", "head"):
             run(command("new", name, "stop", "--force"))
+
+
+def test_a_drain_names_an_endless_call(cluster, tmp_path):
+    cluster.add_node(num_cpus=1)
+    leaving = cluster.add_node(num_cpus=1, resources={"slot": 1})
+    zray.init(cluster.address)
+    actor, _none = create("plain", tmp_path)
+    actor.work.remote(0, None)
+    wait_until((tmp_path / "plain").exists)
+    cli = Path(sys.executable).with_name("zray-node")
+    command = [cli, "drain", "self", "--dir", leaving.directory, "--timeout"]
+    with subprocess.Popen([*command, "40"], stdout=subprocess.PIPE, text=True) as first:
+        assert any("Sync.work() of actor" in line for line in first.stdout)
+        subprocess.run([*command, "3"], check=True, timeout=20)
+        first.communicate()

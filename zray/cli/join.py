@@ -96,7 +96,7 @@ def _bootstrap_settings(settings: Mapping[str, Any], voters: list[str]) -> dict[
     return {"initial_voters": voters, "join": others, "voter": True, "head": own == voters[0]}
 
 
-def refuse_second_cluster(directory: str, settings: Mapping[str, Any]) -> None:
+def refuse_second_cluster(directory: str, settings: Mapping[str, Any], *, is_restore: bool) -> None:
     """Raise NodeStartError if a head would start a second cluster with a live cluster's keys.
 
     A head whose directory already holds GCS tables resumes its cluster, and is allowed. With
@@ -124,6 +124,14 @@ def refuse_second_cluster(directory: str, settings: Mapping[str, Any]) -> None:
             f" {reachable[0]} --voter`. If it has no leader any more (see `zray-node gcs`"
             " there), start over from the remaining tables with `zray-node gcs recover`."
             " For another cluster, create new keys with `zray-node keygen --dir DIR`"
+        )
+    if not is_restore:  # A refusal would break the scripts that reuse keys for a new cluster.
+        voters = ", ".join(each.removeprefix("tcp://") for each in known)
+        print(
+            f"zray-node: warning: this head creates a new, empty cluster, although its keys had one"
+            f" with voters at {voters}. If this machine has lost its disk, stop this node, delete"
+            f" {tables}, and use --join with --voter. --bootstrap prevents this",
+            file=sys.stderr,
         )
 
 

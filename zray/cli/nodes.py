@@ -28,6 +28,7 @@ from zray.host.paths import to_portable
 from zray.jobs import driver_env
 from zray.launch import config, discovery, node_address
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
+from zray.protocol.ids import node_of
 from zray.protocol.limits import SHUTDOWN_GRACE_S
 from zray.protocol.runtime_env import PRELOAD, PRELOAD_PATH
 from zray.protocol.units import MEMORY, STORE
@@ -149,7 +150,7 @@ def start(
     if state_directory.is_default(path) and (reason := state_directory.attach(path)):
         settings["state_error"] = reason
     if cluster is not None:
-        join.refuse_second_cluster(path, cluster)
+        join.refuse_second_cluster(path, cluster, is_restore=restore is not None)
     if restore is not None:
         new_cluster.run("restore", path, os.path.abspath(restore))
     from zray.launch import nodes
@@ -237,6 +238,7 @@ def _report_failure(path: str, status: int) -> int:
 
 
 def _announce(path: str, pid: int, *, as_json: bool) -> None:
+    from zray.cli.cluster_version import unfinished_upgrade
     from zray.launch.admin_client import AdminClient
 
     with AdminClient(path) as client:
@@ -270,6 +272,8 @@ def _announce(path: str, pid: int, *, as_json: bool) -> None:
         lines.insert(-3, f'  remote driver  zray.init("{remote_address}")')
         lines += ["", join.join_instructions(cluster["address"], cluster["keys"])]
     print("\n".join(lines), flush=True)
+    if text := unfinished_upgrade(status["cluster_version"]):
+        print(f"zray-node: {text}", file=sys.stderr, flush=True)
 
 
 def _node_preload(resolved: config.Resolved) -> dict[str, Any]:
@@ -389,10 +393,12 @@ def _stop_node(path: str, stopping: Sequence[str], *, force: bool) -> tuple[dict
 
 
 def _request_stop(path: str) -> None:
+    from zray.cli.drain import warn_of_interruptions
     from zray.launch.admin_client import AdminClient
 
     try:
         with AdminClient(path) as client:
+            warn_of_interruptions(client, node_of(client.process_id).hex())
             client.stop("zray-node stop")
     except errors.NodeStartError:
         if node_directory.running_pid(path) is None:
