@@ -19,6 +19,7 @@ from zray.protocol import knobs
 
 from . import bindings, class_cache, functions, main_module, sources, stored_code
 from .annotations import annotations_of
+from .definitions import check_globals
 from .snapshots import NotCacheableError, global_names, is_by_reference
 
 _MODULE_GLOBALS = ("__name__", "__package__", "__path__", "__file__")
@@ -86,6 +87,7 @@ def _template(function: FunctionType, modules: dict[str, ModuleType]) -> tuple[b
         return known[1:]
     if known is None and len(variants) >= _VARIANTS_MAX:
         raise NotCacheableError
+    check_globals(function)
     namespace = {name: source[name] for name in _MODULE_GLOBALS if name in source} | modules
     namespace["__builtins__"] = builtins.__dict__
     template = FunctionType(code, namespace, None, None, _empty_cells(code))

@@ -9,12 +9,15 @@ A few objects of libraries are the reverse case: pickle copies them, but each pr
 
 from __future__ import annotations
 
+import dis
+import logging
+import os
 import sys
 import typing
 import weakref
 from collections.abc import Callable, Mapping
-from functools import cached_property
-from types import BuiltinFunctionType, FunctionType, MethodType
+from functools import cache, cached_property
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
 from typing import Any
 
 
@@ -37,6 +40,32 @@ def reduce_singleton(value: Any) -> Any:
 
             return resolve_name, (f"{module}:{name}",)
     return None
+
+
+def check_globals(function: FunctionType, code: CodeType | None = None) -> None:
+    """Warn if a by-value function takes a copy of os.environ along.
+
+    The copy stays, because a program of release 0.4 may read its driver's variables from it.
+    """
+    code = code or function.__code__
+    for name in code.co_names:
+        if function.__globals__.get(name) is os.environ and any(
+            each.opname == "LOAD_GLOBAL" and each.argval == name for each in dis.Bytecode(code)
+        ):
+            _warn_of_environ(name)
+    for nested in code.co_consts:
+        if type(nested) is CodeType:
+            check_globals(function, nested)
+
+
+@cache
+def _warn_of_environ(name: str) -> None:
+    logging.getLogger("zray").warning(
+        "zray: workers get the global %r as a copy of this process's environment, which lacks"
+        " their own variables, such as those of a runtime_env. Write os.environ in the function"
+        " to use theirs, or make the copy explicit with dict(os.environ)",
+        name,
+    )
 
 
 def _reduce_property(descriptor: cached_property[Any]) -> Any:

@@ -24,7 +24,7 @@ from zray.errors import SerializationError
 
 from . import class_state, enum_members, main_module, sentinels, sources, tensors
 from .annotations import annotations_of
-from .definitions import REDUCERS, reduce_singleton
+from .definitions import REDUCERS, check_globals, reduce_singleton
 from .set_literals import with_stable_sets
 
 Reducer = Callable[[Any], Any]
@@ -144,11 +144,10 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
             if isinstance(value, type):
                 self.sentinels |= sentinels.reductions(value)
                 return class_state.amend_reduction(value, reduced, persistent=persistent)
-            return (
-                _with_main_registration(value, reduced)
-                if isinstance(value, FunctionType)
-                else reduced
-            )
+            if not isinstance(value, FunctionType):
+                return reduced
+            check_globals(value)
+            return _with_main_registration(value, reduced)
 
     return ByValuePickler
 
