@@ -3,6 +3,7 @@
 import gc
 import os
 import random
+from importlib.util import find_spec
 
 import pytest
 
@@ -94,10 +95,10 @@ def work(item):
 zray.init(num_cpus=1)
 with OURS(1) as pool:
     assert [*pool.map(work, [2, 2], chunksize=1)] == [(2, 1), (2, 2)]
-    SETTINGS["scale"] = 10
-    assert [*pool.map(work, [2, STOP, 2], chunksize=1)] == [(20, 3), True, (20, 5)]
     LOG.append("driver")
-    assert [*pool.map(work, [2, 2], chunksize=1)] == [(20, 2), (20, 3)]
+    assert [*pool.map(work, [2, 2], chunksize=1)] == [(2, 2), (2, 3)]
+    SETTINGS["scale"] = 10
+    assert [*pool.map(work, [2, STOP, 2], chunksize=1)] == [(20, 2), True, (20, 4)]
 """
 
 
@@ -116,6 +117,80 @@ def test_a_worker_gets_the_changes_of_the_driver_and_warns_of_a_conflict(place, 
     assert driver.returncode == 0, err
     (warning,) = err.splitlines()
     assert "both changed the global 'LOG'" in warning
+
+
+SWEEP = """
+CACHE = {}
+
+def cost(item):
+    return CACHE.setdefault(item, item * RATE)
+
+class Model:
+    def __init__(self, scale):
+        self.scale, self.lock = scale, threading.Lock()
+
+    def __getstate__(self):
+        del self.lock
+        return vars(self)
+
+class Locked(Model):
+    def __setstate__(self, state):
+        vars(self).update(state, lock=threading.Lock())
+
+def predict(model):
+    with model.lock:
+        return model.scale * MODEL.scale
+
+zray.init(num_cpus=1)
+with OURS(1) as pool:
+    for RATE in 2, 3:
+        CACHE.clear()
+        MODEL = Model(RATE)
+        print(*pool.map(cost, [1]), *pool.map(predict, [Locked(10)]))
+"""
+
+
+@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+def test_a_sweep_gets_no_stale_cache_and_no_object_that_its_pickle_has_changed(place, kind):
+    out, err = place.launch(START + SWEEP, kind, env=LOCAL).communicate(timeout=90)
+    assert out.split() == ["2", "20", "3", "30"], err
+    (warning,) = err.splitlines()
+    assert "'RATE', so a worker drops its changes to 'CACHE'" in warning
+
+
+TORCH = """
+import torch
+
+MODEL, rng = torch.nn.Linear(2, 2), np.random.default_rng(1)
+
+def sample(_item):
+    return MODEL(torch.ones(2)).sum().item() + rng.random()
+
+zray.init(num_cpus=1)
+with OURS(1) as pool:
+    print(len({*pool.map(sample, range(4), chunksize=1)}))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.skipif(find_spec("torch") is None, reason="torch is not installed")
+def test_an_unchanged_model_resets_no_generator(place):
+    assert place.drive(START + TORCH, "Pool", env=LOCAL) == "4\n"
+
+
+ENVIRON = """
+import os, zray
+from os import environ, environ as in_task, environ as in_argument
+
+zray.init(num_cpus=1)
+task = zray.remote(lambda read: [in_task.get(name) for name in "AB"] + [read(), len(os.environ)])
+zray.get([task.remote(lambda: in_argument.get("A")) for _ in range(2)])
+"""
+
+
+def test_a_global_that_copies_the_environment_gets_one_warning(place):
+    _out, err = place.launch(ENVIRON, env=LOCAL).communicate(timeout=90)
+    assert [line.split("'")[1] for line in err.splitlines()] == ["in_task", "in_argument"], err
 
 
 REPLACED = """

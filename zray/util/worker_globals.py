@@ -7,26 +7,36 @@ rules bridge that:
 1. A function whose new copy equals its previous one runs in the previous one.
 2. A variable that the worker has changed replaces the one in any other copy.
 
+A cache may derive from any variable beside it. The worker therefore gives a change up, with a
+warning, once the driver changes that variable or another one of the same calls.
+
 All other variables are the driver's present ones. A change is a difference between two pickles.
 """
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import sys
 from collections.abc import Generator, Mapping
+from enum import Enum
 from functools import partial
-from types import BuiltinFunctionType, FunctionType, ModuleType, SimpleNamespace
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import xxhash
 
 from zray.serialization import contained_refs, main_module
-from zray.serialization.reducers import by_value_pickler
-from zray.serialization.snapshots import is_by_reference
+from zray.serialization.reducers import by_value_pickler, install_tensor_reducer
+from zray.serialization.snapshots import global_names, is_by_reference
 
 _ATOMS = frozenset((int, bool, str, bytes, type(None), ModuleType))
+_PLAIN = _ATOMS | {float}
 _CODE = (FunctionType, classmethod, staticmethod, property)
+_UNPICKLABLE = "cannot be pickled"
+_SPECIAL = (Enum, MethodType, BuiltinFunctionType)
+"""The instances that the by-value pickler reduces in its own way."""
+_HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
 _ByValuePickler: Any = by_value_pickler()
 _Name = tuple[str | type, str]
 """The name of a module or a class itself, and the name of a variable in it."""
@@ -53,8 +63,8 @@ class _Change(NamedTuple):
     """A variable that the worker has changed."""
 
     value: Any
-    origin: Any = None
-    """The driver's digest from before the change. None if the change is final."""
+    origin: dict[_Name, Any] | None = None
+    """The driver's digests in all calls that could reach it. None if the change is final."""
     scopes: tuple[_Scope, ...] = ()
     """The globals of the functions inside the value, which belong to an earlier copy."""
 
@@ -63,6 +73,7 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
     """Computes the digests of values, and lists the scopes of the by-value code in them."""
 
     def __init__(self, *, reads_buffers: bool = True) -> None:
+        install_tensor_reducer()  # The pickle of torch itself has the address of each storage.
         self._hash = state = xxhash.xxh3_128()
         super().__init__(
             SimpleNamespace(write=state.update),
@@ -73,6 +84,9 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
         self.objects: dict[int, Any] = {}
         """The functions and instances so far."""
         self._definitions: list[Any] = []
+        self._has_hooks: dict[type, bool] = {}
+        self._attributes: list[tuple[dict[str, Any], dict[str, Any]]] = []
+        """The __dict__ of each instance with a pickle hook, and a copy from before that hook."""
         self.ref_count = 0
 
     def digest(self, value: Any) -> Any:
@@ -85,13 +99,27 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
         try:
             self.dump(value)
         except Exception:  # Such as an object that has opened a connection since its arrival.
-            return "cannot be pickled"
+            return _UNPICKLABLE
         finally:
+            while self._attributes:  # A __getstate__ may remove a lock from the instance itself.
+                attributes, before = self._attributes.pop()
+                attributes.update(before)
+                for name in attributes.keys() - before.keys():
+                    del attributes[name]
             self.ref_count += len(contained_refs.stop(refs))
         return self._hash.digest(), self._definitions
 
     def reducer_override(self, value: Any) -> Any:
-        if not isinstance(value, FunctionType | type):
+        if (has_hooks := self._has_hooks.get(kind := type(value))) is not None:
+            self.objects[id(value)] = value
+            if has_hooks:
+                self._attributes.append((vars(value), {**vars(value)}))
+            return NotImplemented
+        if not isinstance(value, (FunctionType, type, *_SPECIAL)):
+            hooks = (type(getattr(kind, name)) for name in _HOOKS)
+            self._has_hooks[kind] = bool(kind.__dictoffset__) and FunctionType in hooks
+            return self.reducer_override(value)
+        if isinstance(value, _SPECIAL):
             self.objects[id(value)] = value
         elif not is_by_reference(value):
             return self._reduce_definition(value)
@@ -152,6 +180,8 @@ class _Copy:
         """Whether the arguments share no globals with the function, so any copy may get them."""
 
     def may_replace(self, later: _Copy) -> bool:
+        if _UNPICKLABLE in (self.digest, *self.digests.values()):
+            return False  # The driver may have changed such a value.
         return later.is_separate and (self.digest, self.digests) == (later.digest, later.digests)
 
     def install(self) -> None:
@@ -196,6 +226,9 @@ class WorkerGlobals:
         if not main_module.received and _is_imported(function):
             yield function  # A module keeps its own globals, and no code of the script is here.
             return
+        if not self._changes and _is_stateless(function) and _is_plain(arguments):
+            yield function
+            return
         copy = self._select(_Copy(function, arguments, self._last))
         scopes = {id(each.variables): each for each in copy.scopes}
         for scope in (each for change in self._changes.values() for each in change.scopes):
@@ -225,7 +258,10 @@ class WorkerGlobals:
                     scope.variables.pop(name, None)
 
     def _on_assigned(self, name: _Name, value: Any, copy: _Copy) -> None:
-        origin = self._changes[name].origin if name in self._changes else copy.digests.get(name)
+        if name in self._changes:
+            origin = self._changes[name].origin
+        else:
+            origin = {**copy.digests} if name in copy.digests else None
         is_final = self._assigns_for_good and isinstance(name[0], str)
         self._changes[name] = _Change(value, None if is_final else origin)
 
@@ -252,24 +288,64 @@ class WorkerGlobals:
                 continue
             if scanner.digest(value) != last.digests[name]:
                 scopes = tuple(e for e in last.reaches[name].values() if isinstance(e.owner, str))
-                self._changes[name] = _Change(value, last.digests[name], scopes)
+                self._changes[name] = _Change(value, {**last.digests}, scopes)
 
     def _resolve_conflicts(self, copy: _Copy) -> None:
-        """Give up each change to a variable that the driver has changed too."""
-        for name in self._changes.keys() & copy.digests.keys():
-            value, origin, _scopes = self._changes[name]
-            if origin in (None, copy.digests[name]) or value is copy.values[name]:
+        """Give up each change if the driver has changed its variable, or one beside it."""
+        sent = {
+            name: digest
+            for name, digest in copy.digests.items()
+            if (change := self._changes.get(name)) is None
+            or (change.origin is not None and change.value is not copy.values[name])
+        }
+        for name in self._changes.keys() & sent.keys():
+            origin = self._changes[name].origin or {}
+            edited = [each for each in sent if origin.setdefault(each, sent[each]) != sent[each]]
+            if not edited:
                 continue
             del self._changes[name]
             self._copies.clear()
             if name not in self._warned:
                 self._warned.add(name)
-                print(
-                    f"zray: the driver and a worker have both changed the global {name[1]!r}, and"
-                    " the worker now continues with the driver's value. Pass that value as an"
-                    " argument, or give the worker a global of its own",
-                    file=sys.stderr,
-                )
+                print(_conflict_text(name, edited), file=sys.stderr)
+
+
+def _conflict_text(name: _Name, edited: list[_Name]) -> str:
+    if name in edited:
+        return (
+            f"zray: the driver and a worker have both changed the global {name[1]!r}, and"
+            " the worker now continues with the driver's value. Pass that value as an"
+            " argument, or give the worker a global of its own"
+        )
+    return (
+        f"zray: the driver has changed the global {edited[0][1]!r}, so a worker drops its changes"
+        f" to {name[1]!r}, which may depend on it. To keep them, pass {edited[0][1]!r} as an"
+        " argument"
+    )
+
+
+def _is_stateless(function: Any) -> bool:
+    """Return whether a function assigns no global, and reads only modules and builtins."""
+    if type(function) is not FunctionType or (names := global_names(function.__code__)) is None:
+        return False
+    if function.__closure__ or function.__defaults__ or function.__kwdefaults__ or vars(function):
+        return False
+    variables = function.__globals__
+    return all(
+        type(variables[name]) is ModuleType if name in variables else name in vars(builtins)
+        for name in names
+    )
+
+
+def _is_plain(value: Any, depth: int = 3) -> bool:
+    """Return whether a value has only atoms, in a few levels of built-in containers."""
+    if type(value) is dict:
+        value = (*value, *value.values())
+    elif type(value) not in (tuple, list):
+        return type(value) in _PLAIN
+    if _PLAIN.issuperset(map(type, value)):
+        return True
+    return depth > 0 and all(_is_plain(each, depth - 1) for each in value)
 
 
 def _is_imported(function: Any) -> bool:
