@@ -127,3 +127,10 @@ def delete_state(runtime: CoreWorker, spec: DurableSpec) -> None:
         durable_directory.delete_state(spec)
     else:
         runtime.rpc.request(messages.DeleteDurableState(spec.namespace, spec.name))
+
+
+def find_state(runtime: CoreWorker, spec: DurableSpec) -> DurableSpec | None:
+    """Return the spec under which an actor has a state, or None if it has none."""
+    if spec.directory:
+        return remote_durable.find_state(spec)
+    return spec if runtime.actors.resolver.is_in_catalog(spec.address) else None

@@ -191,11 +191,15 @@ def lasting_site(options: ActorOptions, name: str, here: Site) -> tuple[bytes, S
 
 
 def with_stored_namespace(spec: DurableSpec) -> DurableSpec:
-    """Do as find_state() does on a machine that has the directory, or return `spec`."""
+    return find_state(spec) or spec
+
+
+def find_state(spec: DurableSpec) -> DurableSpec | None:
+    """Do as durable_directory.find_state() does, on a machine that has the directory."""
     if durable_directory.is_visible(spec):
-        return durable_directory.find_state(spec) or spec
+        return durable_directory.find_state(spec)
     found, _silent = _ask(_nodes_by_preference(), _state_if_visible, spec)
-    return next(filter(None, found.values()), spec)
+    return next(filter(None, found.values()), None)
 
 
 def find_elsewhere(name: str, spec: DurableSpec) -> tuple[DurableSpec, bytes] | None:

@@ -160,7 +160,11 @@ class Coordinator:
         self._resizing, self._changed = asyncio.Lock(), asyncio.Event()
         self._outdated: ObjectRef[None] | None = None
         with contextlib.suppress(errors.ZrayError):  # view() tries again, and reports the error.
+            if execution.info.incarnation:
+                await asyncio.to_thread(self._warn_of_lost_members)
             await self._grow(self._size)
+            if not execution.info.incarnation:
+                await asyncio.to_thread(self._warn_of_unused_state)
         self._retire(range(self._size, self._size_max))
 
     def __ray_shutdown__(self) -> None:
@@ -262,6 +266,34 @@ class Coordinator:
 
     def _find(self, index: int) -> ActorHandle | None:
         return named_handle(*self._name_of(index))
+
+    def _warn_of_lost_members(self) -> None:
+        """Name the members that have ended with the coordinator's node, before they start anew."""
+        if self._spec.member_class._options.durable:
+            return
+        if lost := [index for index in range(self._size) if self._find(index) is None]:
+            _log.warning(
+                "zray: the members %s of group %r have ended while its coordinator moved or"
+                " restarted, and their replacements start with a new state. To keep the state, use"
+                ' recovery= and survives="node"',
+                lost,
+                self._spec.name,
+            )
+
+    def _warn_of_unused_state(self) -> None:
+        """Warn if the group was larger once, because a directory does not store its size."""
+        last = self._positions[-1].member._route.durable
+        if last is None or not last.directory:
+            return
+        from zray.actor.remote_durable import find_state  # Few groups need it.
+
+        name, _namespace = self._name_of(self._size)
+        if find_state(last._replace(name=name)):
+            _log.warning(
+                "zray: group %r resumes with size=%d, so it does not use the state of %r in %s."
+                " Unless a shrink has removed that member, pass the group's last size",
+                *(self._spec.name, self._size, name, last.directory),
+            )
 
     def _create(self, index: int) -> ActorHandle:
         name, namespace = self._name_of(index)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import itertools
 import operator
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,7 +19,7 @@ from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.groups.fan_out import SharedArguments, is_disconnected, is_interrupting, observe
 from zray.options.table import ActorOptions, MethodOptions
-from zray.protocol.specs import GROUP_CLASS_PREFIX
+from zray.protocol.specs import GROUP_CLASS_PREFIX, DurableSpec
 from zray.remote_function import CalledWithOptions, refused
 from zray.serialization.annotations import signature_of
 from zray.serialization.routing_keys import Key, hash_key, jump_hash, pack_key
@@ -183,6 +184,7 @@ class ActorGroup:
         membership.runtime.hooks.on_unreplayable()
         with contextlib.suppress(errors.ActorDiedError):  # The group has already ended.
             members = membership.view().members
+            membership.describe(members[-1])
         if members and delete_state and not (no_restart and members[0]._route.durable):
             raise errors.OptionError(
                 "delete_state=True is for a durable group that does not restart",
@@ -199,6 +201,27 @@ class ActorGroup:
                 membership.forget()
         for member in members:
             kill(member, no_restart=no_restart, delete_state=delete_state)
+        if delete_state and no_restart and membership.member_spec is not None:
+            _delete_ended_members(membership, membership.member_spec, members)
+
+
+def _delete_ended_members(
+    membership: Membership, sibling: DurableSpec, deleted: list[ActorHandle]
+) -> None:
+    """Delete the states that a shrink or an earlier kill has left. Their indices have no gaps."""
+    from zray.actor import durable
+    from zray.topics import stored_subscriptions
+
+    runtime, stored = membership.runtime, list[DurableSpec]()
+    skipped = {spec.name for each in deleted if (spec := each._route.durable)}
+    for index in itertools.count():
+        if (name := f"{membership.name}/{index}") not in skipped:
+            if (found := durable.find_state(runtime, sibling._replace(name=name))) is None:
+                break
+            stored.append(found)
+    for each in reversed(stored):  # An interruption must leave no gap among the others.
+        durable.delete_state(runtime, each)
+        stored_subscriptions.forget(runtime, each.identity, membership.methods)
 
 
 @with_special_methods
