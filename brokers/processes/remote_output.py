@@ -6,7 +6,6 @@ and waits for it under an idle timeout.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
 from math import inf
 from typing import TYPE_CHECKING
@@ -112,20 +111,23 @@ class RemoteOutput:
         self._heard_at = {node: at for node, at in self._heard_at.items() if at > oldest}
 
     async def fetch_rest(self, job: str) -> list[NodeId]:
-        """Wait for a job's queued lines while they arrive. Return the nodes that fell silent."""
-        waiting = dict.fromkeys(self._heard_at, self._loop.now)
+        """Wait for a job's queued lines while they arrive. Return the nodes that may have more."""
+        waiting = {node: self._loop.now for node in self._heard_at if node in self._members}
+        unlinked: list[NodeId] = []
         self._heard_at.update(waiting)
 
         async def fetch(node: NodeId) -> None:
-            with contextlib.suppress(ClusterError):  # The lines are still in its workers.log.
+            try:
                 await self._members.request(node, FlushOutput(job=job), OutputAck)
+            except ClusterError:
+                unlinked.append(node)
             del waiting[node]
 
         for node in list(waiting):
             self._loop.spawn(fetch(node))
         while any(self._heard_at.get(node, -inf) > self._loop.now - IDLE_S for node in waiting):
             await self._loop.sleep(POLL_S)
-        return list(waiting)
+        return [*unlinked, *waiting]
 
 
 def _chunks(lines: list[Line]) -> Iterator[list[Line]]:

@@ -95,6 +95,8 @@ class ActorSubmitter:
         """Returns the outcome of such a call after its shard has ended."""
         self.cancelled: dict[int, bytes] = {}
         """The errors of calls that are being cancelled at a worker, used if that worker dies."""
+        self.cancel_requests: dict[int, messages.Cancel] = {}
+        """The CANCEL of each such call. A link that ends may lose it."""
         self.superseded: dict[ProcessId, set[int]] = {}
         """For former workers of journaled actors, the calls that no longer count as their reads."""
         self._inheriting: set[ActorId] = set()
@@ -257,6 +259,7 @@ class ActorSubmitter:
         by_number = self.by_number
         if len(self.cancelled) > 2 * len(by_number):  # Amortized: most of them have finished.
             self.cancelled = {n: e for n, e in self.cancelled.items() if n in by_number}
+            self.cancel_requests = {n: r for n, r in self.cancel_requests.items() if n in by_number}
         self.cancelled[number] = error
 
     def cancel_unsent(self, number: int, error: bytes) -> bool:
@@ -519,6 +522,8 @@ class ActorSubmitter:
         if process is not None and endpoint is not None and process != route.process:
             self.outbox.connect(process, endpoint)
             if is_same_incarnation:  # Its node was unreachable, so calls may have been lost.
+                for number in sorted(self.cancel_requests.keys() & route.pending.keys()):
+                    self.outbox.call(replace(self.cancel_requests[number], worker=process))
                 self._resend(route, self._in_flight(route))
             if route.is_journaled and route.last_process not in (b"", process):
                 self._supersede(route, process)

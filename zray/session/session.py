@@ -293,7 +293,10 @@ class Session:
         """Have the node cancel a task or call that has been sent."""
         options = (force, recursive, self.name_of(number), is_implicit)
         if (route := self.actors.by_number.get(number)) is not None:
-            self.outbox.call(messages.Cancel(route.process, number, 0, *options))
+            request = messages.Cancel(route.process, number, 0, *options)
+            if number in self.actors.cancelled:
+                self.actors.cancel_requests[number] = request
+            self.outbox.call(request)
         elif (batch := self.tasks.batch_of(number)) is not None:
             item = number - batch.first
             self.outbox.call(messages.Cancel(batch.target, batch.first, item, *options))
