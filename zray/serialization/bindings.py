@@ -324,10 +324,13 @@ def _code_of(attributes: Mapping[str, Any]) -> dict[str, set[int]]:
         parts.append((f"{name}()", ascii(_without_positions(each.__code__))))
         parts += [(f"{name}.{key}", value) for key, value in values if value is not None]
     code: dict[str, set[int]] = {}
-    for name, value in parts:
+    checksums: dict[int, int] = {}  # Many methods may use one large global.
+    for address, value in {id(value): value for _name, value in parts}.items():
         with contextlib.suppress(TypeError, ValueError, RecursionError):  # It is no plain data.
-            checksum = hash(json.dumps(value, sort_keys=True))
-            code.setdefault(name, set()).add(checksum)
+            checksums[address] = hash(json.dumps(value, sort_keys=True))
+    for name, value in parts:
+        if id(value) in checksums:
+            code.setdefault(name, set()).add(checksums[id(value)])
     return code
 
 
