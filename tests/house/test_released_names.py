@@ -104,5 +104,10 @@ def test_every_released_name_parameter_and_flag_still_exists():
     assert not gone, f"released names are missing: {gone}"
 
 
+def test_the_functions_of_the_state_api_have_their_own_names():
+    functions = inspect.getmembers(importlib.import_module("zray.util.state"), inspect.isfunction)
+    assert not [name for name, each in functions if each.__qualname__ != name]
+
+
 if __name__ == "__main__":
     print("\n".join(public_names()))

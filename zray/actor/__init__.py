@@ -39,6 +39,7 @@ from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import ActorOptions, MethodOptions, holds_devices
 from zray.protocol import knobs, version
+from zray.protocol.limits import OPTION_BYTES_MAX as OPTION_BYTES_MAX  # A released name.
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.specs import JOURNALED, ActorSpec, Lifecycle, MethodSpec, RestartSpec
 from zray.remote_function import (

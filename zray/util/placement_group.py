@@ -23,6 +23,7 @@ from zray.options.placement import label_selector
 from zray.options.timeout import seconds
 from zray.options.validators import WrongValueError, amount
 from zray.protocol import messages
+from zray.protocol.limits import OPTION_BYTES_MAX as OPTION_BYTES_MAX  # A released name.
 from zray.protocol.sizes import check_option_size
 from zray.protocol.units import RESOURCE_UNITS, to_units
 from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy

@@ -159,7 +159,7 @@ class Summarize(Protocol):
         ...
 
 
-def _lister(of: str) -> ListRows:
+def _lister(of: str, name: str = "") -> ListRows:
     def list_rows(
         address: str | None = None,
         *,
@@ -179,7 +179,7 @@ def _lister(of: str) -> ListRows:
             raise_on_missing_output=raise_on_missing_output,
         )
 
-    list_rows.__name__ = list_rows.__qualname__ = f"list_{of}"
+    list_rows.__name__ = list_rows.__qualname__ = name or f"list_{of}"
     list_rows.__doc__ = f"Return the {of} of all nodes. See rows() for the arguments and errors."
     return list_rows
 
@@ -254,7 +254,8 @@ list_placement_groups, get_placement_group = (
     _lister("placement_groups"),
     _getter("placement_groups"),
 )
-list_cluster_events, summarize_events = _lister("events"), _summarizer("events")
+list_cluster_events = _lister("events", "list_cluster_events")
+summarize_events = _summarizer("events")
 
 
 list_functions, summarize_functions = _lister("functions"), _summarizer("functions")
