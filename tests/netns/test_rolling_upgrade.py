@@ -1,6 +1,7 @@
 """Follows docs/operate/upgrade.md on three voters, while customers use the order service."""
 
 import json
+from collections import Counter
 
 import pytest
 
@@ -68,6 +69,30 @@ EXCHANGE = """
     print(*(f"{release}:{total - (1 << 18)}" for release, total in zray.get(tasks)))
     input()  # The other driver needs this one's array.
 """
+BEFORE_RAISE = """
+    import os, subprocess, time, pytest, zray
+
+    @zray.remote(num_cpus=0, resources={"c": 1}, max_restarts=-1, max_task_retries=1)
+    class Probe:
+        def items(self): yield 1
+        def draw(self): self.drawn = zray.step(os.urandom, 8)
+        def read(self): return self.drawn
+        def poll(self): print("polling"); time.sleep(600)
+
+    zray.init()
+    plain, journaled = Probe.remote(), Probe.options(recovery="replay").remote()
+    assert zray.get(next(plain.items.remote())) == 1
+    with pytest.raises(zray.errors.OptionError, match="--raise"):
+        zray.get(next(plain.items.options(any_attempt=False).remote()))
+    _none, drawn = zray.get([journaled.draw.remote(), journaled.read.remote()])
+    zray.kill(journaled, no_restart=False)
+    assert zray.get(journaled.read.remote()) == drawn  # A step needs no raise.
+    zray.kill(journaled)
+    job = zray.get_runtime_context().get_job_id()
+    assert "--raise" in subprocess.getoutput(f"zray-node cancel {job}")
+    plain.poll.remote()
+    input()
+"""
 READ_MARK = f"""
     import zray, zray.util.kv
     zray.init()
@@ -105,7 +130,7 @@ def is_healthy(host):
     return not problems
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("other", [last_release, next_release], ids=["last", "next"])
 def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tmp_path, other):
     installed, is_next = Installations(hosts, tmp_path / "other", other), other is next_release
@@ -137,16 +162,18 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
     def replace(host, release, *, by_signal=False):
         """The command of one release drains the node of the other. systemd sends SIGTERM."""
         installed.on(host, release)
+        output = ""
         if by_signal:
             pid = json.loads(host.path(f"{NODE_DIRECTORY}/node.json").read_text())["pid"]
             host.run("kill", str(pid))
         else:
-            host.run("zray-node", "drain", "self", "--timeout", "40", *DIR, timeout_s=120)
+            output = host.run("zray-node", "drain", "self", "--timeout", "40", *DIR, timeout_s=120)
         wait_until(lambda: not host.daemons(), 60)
         assert host.node_log().rpartition("has ended: ")[2].splitlines()[0] == "drained"
-        start(host).wait()
+        assert ("cluster-version --raise" in start(host).wait()) == (release == new)
         wait_until(lambda: is_healthy(host), 60)
         await_purchases()
+        return output
 
     def marks():
         journals = (
@@ -180,13 +207,22 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
         driver.wait()
 
     replace(a, old)  # It reads the tables and the journals that the new release has written.
+    replace(b, old)
+    assert releases_in_status(c) == (dict.fromkeys("abc", old), current)
     replace(c, new)
+    if not is_next:
+        probe = installed.on(shop, new).python(BEFORE_RAISE)
+        probe.expect("polling", 60)
+        assert "Probe.poll()" in replace(c, new).partition("--raise`, so it may interrupt")[2]
+        probe.send()
+        probe.wait()
+    replace(b, new)
     replace(a, new, by_signal=True)
     assert marks() == (False, False, False)
     refusal = installed.on(b, new).run("zray-node", "cluster-version", "--raise", *DIR, check=False)
     assert f"on shop) runs zray {old}" in refusal
 
-    serve(new, "8000")
+    new_front_end = serve(new, "8000")
     customers.send("8000")
     customers.expect("moved to 8000")
     old_front_end.terminate()
@@ -207,3 +243,9 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
     longest_s, count = customers.wait().split()[-2:]
     print(f"{count} orders, and the longest request took {longest_s} s")
     audit(shop, int(count))
+    # The audit repeats a request after a timeout, and nobody awaits a payment's call to the stock.
+    lines = (old_front_end.output + new_front_end.output).splitlines()
+    assert [each for each in lines if not each.startswith("INFO:")] == []
+    replies = Counter(each.rpartition('" ')[2] for each in lines if "HTTP/1.1" in each)
+    print("the front ends have replied with", replies)
+    assert replies.keys() == {"200 OK"}
