@@ -81,7 +81,7 @@ class Places:
         if len(frames) == 1:
             self.session.on_frame(frames[0], time.monotonic())
         elif len(frames) == 2:
-            term, leader, voters = unpackb(frames[1])
+            term, leader, voters, *_rest = unpackb(frames[1])
             one.news = (term, leader, voters)
         else:
             assert frames[0] == VOTER
