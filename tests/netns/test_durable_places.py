@@ -155,7 +155,8 @@ def test_the_state_that_the_last_release_has_placed_is_found(hosts, tmp_path):
     bob.connect(head)
     for name in ("bank", "unmarked", "unrecorded"):
         assert count(ann, name).endswith(f"head:{HOME}/{name}\n1")
-    assert count(bob, "early").endswith(f"head:{HOME}/early\n1")
+    assert f"head:{HOME}/early. All members share" in (early := count(bob, "early"))
+    assert early.endswith("--raise`\n1")
     head.run("zray-node stop")
     head.env["PATH"] = path
     head.start_head()
@@ -239,3 +240,49 @@ def test_the_creator_of_a_durable_actor_replays_on_another_kind_of_node(hosts):
     spot.power_off()
     driver.send()
     assert driver.wait().endswith("\n2")
+
+
+@pytest.mark.long
+def test_a_task_warns_once_of_the_state_of_a_namesake(hosts, tmp_path):
+    head, ann, bob = (hosts.add(name, shared=[tmp_path]) for name in ("head", "ann", "bob"))
+    head.start_head()
+    ann.connect(head)
+    bob.connect(head)
+    in_task = (
+        'print("is", get(on("head", lambda: get(counter("c", "bank").add.remote())).remote()))'
+    )
+
+    def warns(host, directory, total):
+        output = host.python(script(f"os.chdir('{directory}')", COUNTER, in_task)).wait()
+        assert f"is {total}" in output
+        return "may be another user's" in output
+
+    # The inode numbers of this directory are equal, as on cloned disks.
+    assert [warns(each, tmp_path, n) for n, each in enumerate((ann, ann, bob), 1)] == [0, 0, 1]
+    assert count(head, "~/old") == "1"
+    in_task = in_task.replace("bank", "old")
+    assert [warns(ann, ".", total) for total in (2, 3)] == [True, False]
+
+
+@pytest.mark.long
+def test_a_job_in_the_home_directory_resumes_the_state_of_its_submitter(hosts):
+    head, ann, bob = map(hosts.add, ("head", "ann", "bob"))
+    head.run(f"cd; zray-node start --head --host {head.address} --port {PORT} --num-cpus 1")
+    head.write(f"{HOME}/count.py", COUNT)
+    ann.connect(head)
+    bob.connect(head)
+    submit = """
+        import os, time
+        from ray.job_submission import JobSubmissionClient
+        client = JobSubmissionClient(os.environ["ZRAY_ADDRESS"])
+        job = client.submit_job(entrypoint="python count.py bank")
+        while not client.get_job_status(job).is_terminal():
+            time.sleep(0.1)
+        print(client.get_job_logs(job))
+    """
+    for host in ann, bob:
+        host.write("submit.py", submit)
+    command = "zray-node run --as-ray submit.py"
+    assert count(ann).endswith("\n1")
+    assert (ann.run(command).strip(), count(ann)) == ("2", "3")
+    assert bob.run(command).strip().endswith("durable/ann/bank, give durable= that path\n1")

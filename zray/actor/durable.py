@@ -73,12 +73,14 @@ def _locate(
         may_have_moved = stored is None and connection.role != "driver"
         if may_have_moved and (found := remote_durable.find_elsewhere(directory, spec)):
             return found
+        if stored is None and (found := remote_durable.find_for_submitter(spec)):
+            return found
         if connection.welcome.get("is_ephemeral") and may_have_moved:
             node, site = remote_durable.lasting_site(options, directory, site)
             spec = DurableSpec(location_of(site.path), namespace, name, site.token)
         elif connection.welcome.get("is_ephemeral"):
             remote_durable.check_lasts(directory, site, has_state=stored is not None)
-        remote_durable.record_site(directory, spec, site)
+        remote_durable.record_site(directory, spec, site, is_resumed=stored is not None)
     return stored or spec, node
 
 

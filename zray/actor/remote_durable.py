@@ -24,6 +24,7 @@ from zray.client import global_state
 from zray.host import state_directory
 from zray.host.paths import temporary_directories
 from zray.host.state_directory import machine_id
+from zray.jobs.table import JobTable
 from zray.journal import durable_directory, durable_site
 from zray.journal.durable_placement import (
     ClusterDirectory,
@@ -36,6 +37,7 @@ from zray.options.placement import group_strategy
 from zray.options.table import ActorOptions, TaskOptions
 from zray.protocol import messages, version
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
+from zray.protocol.detached_jobs import JobContext
 from zray.protocol.labels import parse_selector
 from zray.protocol.packing import packb
 from zray.protocol.runtime_env import PRELOAD, parts_of
@@ -46,6 +48,9 @@ from zray.remote_function import RemoteFunction
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 _NAMESPACE, _ACTORS_NAMESPACE = "zray.durable", "zray.durable.actors"
+_USERS_NAMESPACE = "zray.durable.users"
+_NAME_BYTES = 255
+"""A longer path may not fit into a key of the GCS."""
 _log = logging.getLogger("zray")
 
 
@@ -131,6 +136,8 @@ def _announce(
     note = "" if recorded in (None, site) else f", because the earlier {recorded} is gone"
     if not has_state and (places := " or ".join(sorted(map(str, namesakes - {site})))):
         note += f". If your state is in {places}, give durable= that absolute path"
+    if version.in_use() < 6 and not os.path.isabs(os.path.expanduser(name)):
+        note += ". All members share that directory until `zray-node cluster-version --raise`"
     _log.warning("zray: durable=%r %s in %s%s", name, action, site, note)
 
 
@@ -217,10 +224,12 @@ def find_elsewhere(name: str, spec: DurableSpec) -> tuple[DurableSpec, bytes] | 
         nodes = {node: row for node, row in nodes.items() if machines[node] != own}
     elif recorded:
         paths.append(recorded.path)  # The node that has created it may have another --dir.
+    own_paths = {recorded.path} if recorded else set()
     if member:
         recorded = recorded or _read_record(_ACTORS_NAMESPACE, _actor_key(name, spec, ""))
         replies, silent = _ask(nodes, _member_survey, name, paths, member, spec)
         surveys = {node: survey for node, (survey, _placed) in replies.items()}
+        own_paths.update(path for _, (*placed, _home) in replies.values() for path in placed)
     else:
         surveys, silent = _ask(nodes, _survey, name, paths, spec)
     here = _site(spec.directory, spec.token)
@@ -229,17 +238,67 @@ def find_elsewhere(name: str, spec: DurableSpec) -> tuple[DurableSpec, bytes] | 
         for each in silent:
             _log.warning("zray: actor %r starts empty, without an answer of %s", spec.name, each)
         return None
-    record_site(name, spec, site)
+    record_site(name, spec, site, is_resumed=True, is_doubtful=site.path not in own_paths)
     node = next(node for node in surveys if site in surveys[node].sites)
     moved = spec._replace(location=location_of(site.path), token=site.token)
     return with_stored_namespace(moved), bytes.fromhex(node)
 
 
-def record_site(name: str, spec: DurableSpec, site: Site) -> None:
-    """Record in the GCS which machine has an actor's state in the directory `name`."""
-    key = _actor_key(name, spec, _member_of(name))
-    entry = [_ACTORS_NAMESPACE, key, durable_site.pack_site(site), True]
-    global_state.runtime().rpc.request(messages.Kv("put", entry))
+def find_for_submitter(spec: DurableSpec) -> tuple[DurableSpec, bytes] | None:
+    """Return an actor's spec and node in the directory of the member who has submitted this job.
+
+    Release 0.4 put a remote driver's directory into the node's home, where a job or a local driver
+    could resume it. A program without such a member gets a warning instead.
+    """
+    runtime, home = global_state.runtime(), os.path.realpath(os.path.expanduser("~"))
+    name = os.path.relpath(os.path.realpath(spec.directory), home)
+    if len(os.fsencode(name)) > _NAME_BYTES:
+        return None
+    job = JobContext.of(os.environ)
+    submitter = JobTable(runtime.rpc.request).find_member(job.job_id) if job else ""
+    places = []
+    for member, site in _member_records(name).items():
+        moved = spec._replace(location=location_of(site.path), token=site.token)
+        if stored := _state_if_visible(moved):
+            if member == (runtime.job.member or submitter):
+                return stored, runtime.connection.node
+            places.append(site.path)
+    if places:
+        _log.warning(
+            "zray: actor %r starts empty in %s. If its state is in %s, give durable= that path",
+            *(spec.name, spec.directory, " or ".join(places)),
+        )
+    return None
+
+
+def record_site(
+    name: str, spec: DurableSpec, site: Site, *, is_resumed: bool, is_doubtful: bool = False
+) -> None:
+    """Record an actor's machine and its user in the GCS, and warn once of a namesake's state.
+
+    A path proves no ownership: release 0.4 recorded no member, and the working directories of
+    cloned disks look like a shared one.
+
+    Args:
+        is_doubtful: the site is neither the member's own nor the driver's working directory.
+    """
+    request, member = global_state.runtime().rpc.request, _member_of(name)
+    entry = [_ACTORS_NAMESPACE, _actor_key(name, spec, member), durable_site.pack_site(site), True]
+    request(messages.Kv("put", entry))
+    if version.in_use() < 6 or os.path.isabs(os.path.expanduser(name)):
+        return
+    prefix = _actor_key(site.token, spec, "")
+    users = request(messages.Kv("keys", [_USERS_NAMESPACE, prefix]))
+    if (user := prefix + member.encode()) in users:
+        return
+    may_be_foreign = member and is_resumed and (users or is_doubtful)
+    if may_be_foreign and site != _registered(_record_name(os.path.normpath(name), member)):
+        _log.warning(
+            "zray: actor %r resumes the state in %s, which may be another user's. If it is not"
+            " yours, choose another directory than durable=%r",
+            *(spec.name, site, name),
+        )
+    request(messages.Kv("put", [_USERS_NAMESPACE, user, b"", True]))
 
 
 def _actor_key(name: str, spec: DurableSpec, member: str) -> bytes:

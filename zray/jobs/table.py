@@ -16,6 +16,7 @@ from zray.protocol import knobs, messages
 from zray.protocol.detached_jobs import (
     CANCEL_PREFIX,
     LOG_PREFIX,
+    MEMBER_PREFIX,
     NAMESPACE,
     RECORD_PREFIX,
     RETRY_PREFIX,
@@ -100,6 +101,12 @@ class JobTable:
         packed = self._kv("get", SPEC_PREFIX + job_id.encode())
         return None if packed is None else JobSpec.unpack(packed)
 
+    def put_member(self, job_id: str, member: str) -> None:
+        self._kv("put", MEMBER_PREFIX + job_id.encode(), member.encode(), True)
+
+    def find_member(self, job_id: str) -> str:
+        return (self._kv("get", MEMBER_PREFIX + job_id.encode()) or b"").decode()
+
     def find_retry(self, job_id: str) -> JobSpec | None:
         """Return the spec of a job that has a retry left."""
         packed = self._kv("get", RETRY_PREFIX + job_id.encode())
@@ -134,7 +141,8 @@ class JobTable:
         """Delete a job that has ended. The record goes last, so that a retry finds the rest."""
         name = job_id.encode()
         chunks = self._kv("keys", LOG_PREFIX + name + b"/")
-        for key in (*chunks, CANCEL_PREFIX + name, SPEC_PREFIX + name, RECORD_PREFIX + name):
+        prefixes = CANCEL_PREFIX, MEMBER_PREFIX, SPEC_PREFIX, RECORD_PREFIX
+        for key in (*chunks, *(prefix + name for prefix in prefixes)):
             self._kv("delete", key)
 
     # -- output ----------------------------------------------------------------------------------

@@ -18,6 +18,8 @@ FILES_DIRECTORY, MARKS_DIRECTORY = "jobs", "job-marks"
 """In a node's directory: the files that each job has written, and an empty directory for each such
 job. The node deletes only what has a mark, because a user may have a `jobs` of their own there."""
 """This entry holds the JobSpec as it was submitted, for as long as the job has a record."""
+MEMBER_PREFIX = b"member/"
+"""This entry names the member who has submitted the job from outside the cluster."""
 RETRY_PREFIX = b"retry/"
 """A job has this entry, its JobSpec, while it has not ended and has a retry left."""
 RETRY_ROWS = NAMESPACE.encode() + b"\0" + RETRY_PREFIX
