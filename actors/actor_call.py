@@ -67,6 +67,8 @@ class ActorCall(Struct, eq=False):
     """It has called a journaled actor or begun a step, so no implicit cancellation stops it."""
     is_revocable: bool = False
     """Its cancellation is implicit, and has not interrupted the method yet."""
+    is_pinned: bool = False
+    """It must run next, because withheld replies wait for its checkpoint and have no snapshot."""
     before_retry: Callable[[BaseException, bool], None] | None = None
     """Steps.before_retry(), if the call has steps."""
 

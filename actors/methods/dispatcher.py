@@ -173,7 +173,10 @@ class Dispatcher:
                     context.start_slice(span)
                 try:
                     lock.acquire()
-                    if has_slice and (now := _now()) < context.slice_end:
+                    if has_slice and (
+                        (now := _now()) < context.slice_end
+                        or (mailbox.inbox and mailbox.inbox[0].is_pinned)
+                    ):
                         taken = mailbox.advance(now)
                     else:
                         if isinstance(taken, ActorCall):

@@ -709,7 +709,7 @@ def _partition(
     ready, parked, parkable = list[ActorCall](), list[ActorCall](), set(behind)
     for call in reversed(calls):
         clients = [each.client for each in call.members] if call.members else (call.client,)
-        if call.since is not None and parkable.issuperset(clients):
+        if call.since is not None and not call.is_pinned and parkable.issuperset(clients):
             parked.append(call)
         else:
             ready.append(call)

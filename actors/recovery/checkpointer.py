@@ -6,6 +6,7 @@ Other checkpoints only shorten the log of an actor with recovery="replay".
 defer() is the group commit of a single actor. The next call changes the state in place, so the
 actor keeps a *snapshot* in memory. The next snapshot or checkpoint usually replaces it. The journal
 gets it only if that call blocks, or writes a record, which a later checkpoint would supersede.
+A call that cannot block (blocking_analysis.py) needs no snapshot.
 
 A checkpoint depends on earlier records: the deduplication table, code and archived objects. Writing
 this *preamble* each time would be wasteful for an actor that checkpoints on every call. So the
@@ -37,9 +38,11 @@ from zray.serialization.instance_state import EncodedState
 from zray.serialization.module_sources import imported
 from zray.session.routes import HeldCall
 
+from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
+from .blocking_analysis import BlockingAnalysis
 from .commit_watchdog import CommitWatchdog
 from .durability import abort_actor
 from .fencing import FencingToken
@@ -69,6 +72,8 @@ _STALE_RATIO = 3
 """The start moves if the live records exceed this size, and this multiple of the preamble."""
 _SNAPSHOT_BYTES_MAX = knobs.tunes(64 << 20, tiny=256)
 """A larger state is written after each call, because a snapshot doubles its memory."""
+_COMPARED_BYTES = knobs.tunes(2048)
+"""Up to this size, a pickle after each pipelined read costs less than the sync that it saves."""
 _now = time.monotonic
 
 
@@ -124,6 +129,7 @@ class Checkpointer:
         """None until this incarnation has written a preamble."""
         self._origin_key: tuple[object, ...] = ()
         self.watchdog = CommitWatchdog(context, parts.commits, self._write_snapshot)
+        self.analysis = BlockingAnalysis(instance)
         self._snapshot: _Snapshot | None = None
         self._protected: set[ObjectId] | None = None
         """The objects of the last checkpoint, or None if no snapshot can follow that."""
@@ -251,20 +257,33 @@ class Checkpointer:
 
     # -- Snapshots -------------------------------------------------------------------------------
 
-    def defer(self) -> None:
+    def defer(self, following: ActorCall) -> None:
         """Let the dirty calls share the next call's checkpoint if possible, or else commit them."""
+        if self._may_skip_snapshot() and self.analysis.cannot_block(following):
+            following.is_pinned, self._snapshot = True, None
+            self._commits.require_checkpoint()  # Only a snapshot would show that a call is a read.
+            return
         started_at = _now()
         if (snapshot := self._take_snapshot()) is None:
             self.commit()
-            return
-        self._snapshot = snapshot
-        self._commits.record_delay(_now() - started_at)
-        self.watchdog.lend()
+        else:
+            self._snapshot = snapshot
+            self._commits.record_delay(_now() - started_at)
+            self.watchdog.lend()
+        self.analysis.debt_s -= _now() - started_at
+
+    def _may_skip_snapshot(self) -> bool:
+        has_sync = self._durability is not None or self._output_commit is not None
+        is_compared = has_sync and self.analysis.state_bytes <= _COMPARED_BYTES
+        return self._takes_snapshots and not (
+            self._log.interrupted or (is_compared and self._last and self._commits.may_be_reads)
+        )
 
     def _allow_snapshots(
         self, encoded: EncodedState, pending: list[Submission], refs: list[Ref]
     ) -> None:
         """Record what a new checkpoint protects, if snapshots can follow it."""
+        self.analysis.state_bytes = encoded.nbytes
         is_small = encoded.nbytes <= _SNAPSHOT_BYTES_MAX
         if self._takes_snapshots and is_small and all(map(is_self_contained_call, pending)):
             self._sent = {number_of(row.result): row for row in pending}

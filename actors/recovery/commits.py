@@ -227,6 +227,9 @@ class Commits:
             self._runs_s.clear()
         self._runs_s[method] = took_s, runs_s[0] if runs_s else inf
 
+    def was_quick(self, method: MethodField) -> bool:
+        return self._runs_s[method][0] < _QUICK_S
+
     def record_delay(self, took_s: float) -> None:
         self._delayed_s += took_s
 

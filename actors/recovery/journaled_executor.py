@@ -190,9 +190,11 @@ class JournaledExecutor(PlainExecutor):
             self._checkpointer.watchdog.reclaim()
         commits.finish(replies, digest, is_replayable)
         replies.clear()
+        if not (self._log.is_replayed or call.is_pinned):
+            self._checkpointer.analysis.on_unchecked_call(call)
         if commits.is_dirty:
             if is_replayable and self._shares_checkpoint(call):
-                self._checkpointer.defer()
+                self._checkpointer.defer(self._log.queue[0])
             else:
                 self._checkpointer.commit()
 
@@ -222,6 +224,8 @@ class JournaledExecutor(PlainExecutor):
         log.started_at = now
         if not log.queue or self._commits.completed - self._commits.checkpointed >= BATCH_MAX:
             return False
+        if not (self._commits.was_quick(method) or self._checkpointer.analysis.has_result):
+            return False  # It may have done I/O, which a crash of the next call must not repeat.
         following, policy_of = log.queue[0], self._instance.mailbox.policy_of
         if policy_of and (policy := policy_of(following)) and policy.batch_size:
             return False  # That call may wait for its batch to fill.

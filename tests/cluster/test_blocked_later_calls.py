@@ -136,3 +136,61 @@ def test_calls_that_end_while_the_watchdog_commits_run_once(kind, tmp_path):
     counts = [each for seed in range(4) for each in zray.get(send.remote(relay, sink, seed))]
     assert counts == [*range(1, 4001)]
     assert zray.get(relay.read.remote(sink))[1] == 4 * 24 + 1
+
+
+class Index:
+    pickles = 0
+
+    def __init__(self):
+        self.rows, self.count, self.check = dict.fromkeys(range(20_000)), 0, bool
+
+    def __getstate__(self):
+        type(self).pickles += 1
+        return vars(self)
+
+    def add(self, gate=""):
+        self.count += 1
+        self.check(gate)
+        return self.count
+
+    def use_gates(self):
+        self.check = lambda gate: gate and wait_until(lambda: os.path.exists(gate))
+
+    def read(self):
+        return os.getpid(), self.pickles
+
+
+@pytest.mark.parametrize("kind", ["single", "shared", "durable"])
+def test_calls_share_a_pickle_until_they_may_block(kind, tmp_path):
+    index, _same = create(kind, Index, tmp_path)
+    zray.get([index.add.remote() for _ in range(1000)])
+    pid, pickles = zray.get(index.read.remote())
+    assert pickles < 400
+    refs = [index.add.remote() for _ in range(1000)]
+    zray.get(refs[100])
+    os.kill(pid, 9)
+    assert zray.get(refs) == [*range(1001, 2001)]
+    zray.get([index.add.remote() for _ in range(300)] + [index.use_gates.remote()])
+    refs = [index.add.remote(gate) for gate in [""] * 5 + [str(tmp_path / "gate")]]
+    try:
+        assert zray.get(refs[-2], timeout=10) == 2305
+    finally:
+        (tmp_path / "gate").touch()
+
+
+def test_the_crash_of_a_later_call_repeats_no_slow_outside_effect(tmp_path):
+    class Mailer:
+        def __init__(self):
+            self.rows = dict.fromkeys(range(200_000))
+
+        def send(self, number):
+            if number == 4 and not (tmp_path / "died").exists():
+                (tmp_path / "died").touch()
+                os._exit(1)
+            time.sleep(0.0003)
+            with open(tmp_path / "sent", "a") as file:
+                file.write(str(number))
+
+    mailer, _same = create("single", Mailer, tmp_path)
+    zray.get([mailer.send.remote(number) for number in range(6)])
+    assert (tmp_path / "sent").read_text() == "012345"

@@ -270,6 +270,14 @@ def copy_into(dest: memoryview, source: memoryview) -> None:
     helper.join()
 
 
+def pickle_in(data: bytes) -> bytes:
+    """Return the in-band pickle of a blob, or b"" if its codec has none."""
+    if data[0] == _PICKLE_TAG:
+        return data
+    _tag, _version, codec, _count, nbytes = _HEADER.unpack_from(data)
+    return data[_HEADER.size : _HEADER.size + nbytes] if codec == _PICKLED else b""
+
+
 def decode(view: bytes | memoryview, *, writable: bool = False) -> Any:
     """Return the value of a blob.
 

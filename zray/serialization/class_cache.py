@@ -23,6 +23,7 @@ from enum import Enum
 from functools import lru_cache, partial
 from gc import get_referents
 from io import BytesIO
+from itertools import pairwise
 from operator import attrgetter, is_
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -371,3 +372,16 @@ copyreg.add_extension(__name__, "included_class", 31241)
 def may_load_class(data: bytes) -> bool:
     """Return False if a pickle certainly does not call load_class()."""
     return pickle.EXT2 + _LOAD_CLASS_CODE.to_bytes(2, "little") in data
+
+
+def classes_in(data: bytes) -> list[type[Any]]:
+    """Return the by-value classes of a pickle without loading it. A new one raises KeyError."""
+    from pickletools import genops
+
+    operations = genops(data) if may_load_class(data) else ()
+    return [
+        cls
+        for (opcode, code, _), (_, digest, _) in pairwise(operations)
+        if opcode.name == "EXT2" and code == _LOAD_CLASS_CODE
+        for cls, _state in _loaded[_cache_key(digest or b"")].pairs
+    ]
