@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import gc
 import pickle
 import random
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
-from dataclasses import fields, is_dataclass
+from dataclasses import is_dataclass
 from functools import cached_property, partial
-from itertools import islice
-from types import BuiltinFunctionType, CellType, FunctionType, MethodType, SimpleNamespace
+from itertools import filterfalse, islice
+from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodType, SimpleNamespace
 from typing import Any, cast
+
+from xxhash import xxh3_64_intdigest
 
 from zray.actor.handle import ActorMethod
 from zray.errors import SerializationError
@@ -19,18 +22,18 @@ from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
 from zray.remote_function import RemoteFunction
 from zray.serialization import bindings, stored_code
-from zray.serialization.contents import ATOMS
+from zray.serialization.blob import PLAIN
 from zray.serialization.exceptions import decode_chain, encode_chain
 from zray.serialization.instance_state import StateCodec
-from zray.serialization.module_sources import is_users_class
 from zray.serialization.start_hook import attributes_of
 
+from ..methods.references import is_users_module, reachable
 from .attempts import Attempts
 from .step_table import RAISED, End
 
 _FUNCTIONS = (FunctionType, MethodType, BuiltinFunctionType, partial)
 _MEMBERS_MAX = knobs.tunes(100)
-"""A ChangeWatch reads this many members of a container, and this many parts of an attribute."""
+"""A bounded ChangeWatch reads this many members of a container, and parts of an attribute."""
 
 
 def name_of_step(function: Any) -> str:
@@ -39,7 +42,9 @@ def name_of_step(function: Any) -> str:
     return getattr(function, "__qualname__", None) or type(function).__qualname__
 
 
-def inputs_of(function: Any, enclosing: tuple[Any, ...] = ()) -> list[Any]:
+def inputs_of(
+    function: Any, enclosing: tuple[Any, ...] = (), is_input: Callable[[Any], bool] | None = None
+) -> list[Any]:
     """Return what the fingerprint of a step covers: the function's name and its arguments.
 
     The variables of a closure and the object of a method count only if their class defines ==. Any
@@ -51,19 +56,19 @@ def inputs_of(function: Any, enclosing: tuple[Any, ...] = ()) -> list[Any]:
     def expand(values: Iterable[Any]) -> Iterator[Any]:
         for each in values:
             is_function = isinstance(each, _FUNCTIONS)
-            yield from inputs_of(each, (*enclosing, function)) if is_function else (each,)
+            yield from inputs_of(each, (*enclosing, function), is_input) if is_function else (each,)
 
     if isinstance(function, partial):
         names = sorted(function.keywords)
         arguments = (*function.args, *map(function.keywords.get, names))
-        return [*inputs_of(function.func, enclosing), ",".join(names), *expand(arguments)]
+        return [*inputs_of(function.func, enclosing, is_input), ",".join(names), *expand(arguments)]
     if isinstance(function, FunctionType):
         cells = (each for each in function.__closure__ or () if each != CellType())
         captured = [each.cell_contents for each in cells]
         captured += (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
     else:
         captured = [getattr(function, "__self__", function)]
-    return [name_of_step(function), *expand(filter(_is_value, captured))]
+    return [name_of_step(function), *expand(filter(is_input or _is_value, captured))]
 
 
 def _is_value(value: Any) -> bool:
@@ -102,67 +107,123 @@ def keep_code(unfinished: Iterable[Attempts]) -> None:
 
 
 class ChangeWatch:
-    """Notices a step's changes of its actor's attributes and of its inputs, at a bounded cost."""
+    """Notices a step's changes of its actor's attributes and of its inputs.
 
-    def __init__(self, value: Any, transient: Container[str], call: Callable[[], Any]) -> None:
+    Args:
+        is_deep: read the whole of the inputs, and of the attributes that the step's code names.
+            Otherwise the watch reads the first parts of all attributes, at a bounded cost.
+    """
+
+    def __init__(
+        self, value: Any, transient: Container[str], call: Callable[[], Any], *, is_deep: bool
+    ) -> None:
         self._value, self._transient, self._call = value, transient, call
+        self._names = _names_in(call, type(value)) if is_deep else None
+        self._limit = None if is_deep else _MEMBERS_MAX
         self._kept: list[Any] = []
         """Keeps the ids in use."""
         self._before = self._read()
 
-    def _read(self) -> dict[str, Any]:
-        seen, resources = dict[str, Any](), {id(self._value)}
-        for name, each in attributes_of(self._value).items():
-            if name in self._transient:
-                resources.add(id(each))
-            else:
-                seen[f"self.{name}"] = self._summary_of(each), _state_of_generator(each)
-        inputs = (each for each in inputs_of(self._call) if id(each) not in resources)
-        return seen | {"an argument": [*map(self._summary_of, inputs)]}
+    def _read(self) -> dict[str | int, Any]:
+        """Return the summaries by name. That of an input without == has its id instead."""
+        attributes, seen = attributes_of(self._value), dict[str | int, Any]()
+        resources = {
+            id(self._value),
+            *(id(v) for k, v in attributes.items() if k in self._transient),
+        }
+        for name, each in attributes.items():
+            if name not in self._transient and (self._names is None or name in self._names):
+                seen[f"self.{name}"] = self._summary_of(each, resources, with_objects=True)
+        if self._names is not None:
+            inputs = inputs_of(self._call, is_input=lambda _value: True)
+            seen["an argument"] = [
+                self._summary_of(each, resources, with_objects=False)
+                for each in filter(_is_value, inputs)
+            ]
+            for each in filterfalse(_is_value, inputs):
+                seen[id(each)] = self._summary_of(each, resources, with_objects=True)
+        return seen
 
-    def _summary_of(self, value: Any) -> Any:
-        """Return the lengths and the members' ids of a value's first parts, breadth-first."""
+    def _summary_of(self, value: Any, resources: set[int], *, with_objects: bool) -> Any:
+        """Return the ids and the lengths of a value's parts, breadth-first."""
         if type(value) is str:
             return value
-        parts, summary = [value], list[Any]((id(value),))
-        self._kept.append(value)
-        for part in islice(parts, _MEMBERS_MAX):
-            members = _members_of(part)
-            self._kept += (first := [*islice(members, _MEMBERS_MAX)])
-            summary += len(members), [*map(id, first)], _bytes_of(part)
-            if len(parts) < _MEMBERS_MAX:
-                parts += (each for each in first if type(each) not in ATOMS)
+        level, summary, visited, limit = [value], list[Any](), {*resources}, self._limit
+        while level:
+            self._kept.append(level)
+            summary.append([*map(id, level)])
+            parts, level = [each for each in level if type(each) not in PLAIN], []
+            for part in parts:
+                if id(part) not in visited and (limit is None or len(visited) < limit):
+                    visited.add(id(part))
+                    members = _members_of(part, with_objects)
+                    summary.append(len(members) or _content_of(part, limit, with_objects))
+                    level += islice(members, limit)
         return summary
 
     def changed(self) -> str:
         """Return the name of something that has changed, or ""."""
         before, after = self._before, self._read()
-        return next((name for name in before | after if before.get(name) != after.get(name)), "")
+        for name in before | after:
+            if before.get(name) != after.get(name):
+                if isinstance(name, str):
+                    return name
+                saved = (
+                    v for k, v in attributes_of(self._value).items() if k not in self._transient
+                )
+                if name in reachable(saved, type(self._value)):  # Otherwise it is a local client.
+                    return "an object of the state"
+        return ""
 
 
-def _members_of(value: Any) -> Collection[Any]:
+def _names_in(call: Any, cls: type) -> set[str]:
+    """Return the names in a step's code, and in the methods and functions that this code names."""
+    names = set[str]()
+
+    def follow(value: Any) -> Iterator[Any]:
+        if type(value) is partial:
+            yield from (value.func, *value.args, *value.keywords.values())
+        elif type(value) in (MethodType, CellType, property, staticmethod, classmethod):
+            yield from gc.get_referents(value)
+        elif type(value) is FunctionType:
+            yield from value.__closure__ or ()
+            codes = [value.__code__] if is_users_module(str(value.__module__)) else []
+            for code in codes:
+                codes.extend(each for each in code.co_consts if type(each) is CodeType)
+                names.update(code.co_names)
+                for namespace in (value.__globals__, *map(vars, cls.__mro__)):
+                    yield from map(namespace.get, code.co_names)
+
+    reachable([call], follow=follow)
+    return names
+
+
+def _members_of(value: Any, with_objects: bool) -> Collection[Any]:
     if isinstance(value, dict):
         return dict.values(value)
     if type(value) in (list, set, deque) or isinstance(value, tuple):
         return cast("Collection[Any]", value)
-    if is_dataclass(type(value)):
-        return [getattr(value, each.name, None) for each in fields(value)]
-    # An object without == is a client, as in inputs_of().
-    is_record = type(value) is SimpleNamespace or (is_users_class(type(value)) and _is_value(value))
-    attributes = getattr(value, "__dict__", {}) if is_record else {}
+    kind: Any = type(value)
+    if is_dataclass(kind):
+        return [getattr(value, name, None) for name in kind.__dataclass_fields__]
+    # An object without == is a client, unless the state has it and saves all its attributes.
+    is_saved = with_objects and kind.__getstate__ is object.__getstate__
+    is_record = is_users_module(kind.__module__) and (is_saved or _is_value(value))
+    attributes = attributes_of(value) if is_record or kind is SimpleNamespace else {}
     return [
         each
         for name, each in attributes.items()
-        if type(getattr(type(value), name, None)) is not cached_property
+        if type(getattr(kind, name, None)) is not cached_property
     ]
 
 
-def _bytes_of(value: Any) -> Any:
-    is_array = type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
-    has_bytes = is_array and not (value.dtype.hasobject or value.dtype.names)
-    return has_bytes and value.flat[:_MEMBERS_MAX].tobytes()
-
-
-def _state_of_generator(value: Any) -> Any:
+def _content_of(value: Any, limit: int | None, with_objects: bool) -> Any:
+    """Return a summary of an array, a bytearray or a random generator."""
+    if type(value) is getattr(sys.modules.get("numpy"), "ndarray", None):
+        if value.dtype.hasobject or value.dtype.names:
+            return 0
+        return xxh3_64_intdigest((value if limit is None else value.flat[:limit]).tobytes())
+    if type(value) is bytearray:
+        return xxh3_64_intdigest(value[:limit])
     kinds = random.Random, getattr(sys.modules.get("numpy.random"), "Generator", None)
-    return type(value) in kinds and pickle.dumps(value)
+    return with_objects and type(value) in kinds and pickle.dumps(value)

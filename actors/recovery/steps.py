@@ -15,7 +15,7 @@ import inspect
 import types
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Container, Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from hashlib import blake2b
 from heapq import heappop, heappush
@@ -105,7 +105,7 @@ class Steps(ABC):
         self._write(None)()
         run = self._new_run(start, call)
         try:
-            with inside(run.step), self._watching(run):
+            with inside(run.step), self._running(run), self._watching(run, is_deep=True):
                 value = call()
             # A lambda or a decorator may hide an async function.
             if inspect.iscoroutine(value) or (inspect.isawaitable(value) and _has_loop()):
@@ -265,16 +265,24 @@ class Steps(ABC):
     # -- Side effects ----------------------------------------------------------------------------
 
     @contextmanager
-    def _watching(self, run: _Run) -> Generator[None]:
+    def _running(self, run: _Run) -> Generator[None]:
         """Run a step's own code, up to its end or its next await."""
-        value, transient, _codec = self._state()
-        watch, execution = ChangeWatch(value, transient, run.call), self._execution
+        execution = self._execution
         assert execution is not None
         outer, execution.step = execution.step, run.step
         try:
-            yield
+            with self._watching(run, is_deep=False):
+                yield
         finally:
             execution.step = outer
+
+    @contextmanager
+    def _watching(self, run: _Run, *, is_deep: bool) -> Generator[None]:
+        value, transient, _codec = self._state()
+        watch = ChangeWatch(value, transient, run.call, is_deep=is_deep)
+        try:
+            yield
+        finally:
             if name := watch.changed():
                 run.step.side_effect = f"changed {name}"
 
@@ -282,17 +290,29 @@ class Steps(ABC):
     @types.coroutine
     def _watched(self, run: _Run, awaitable: Awaitable[Any]) -> Generator[Any, Any, Any]:
         """Do as `await` does. The method's other tasks may change the actor in between."""
-        iterator, error = awaitable.__await__(), None
-        while True:
-            with self._watching(run):
+        iterator, error, is_watched = awaitable.__await__(), None, False
+        with ExitStack() as deep_watch:
+            while True:
+                if not is_watched:
+                    deep_watch.enter_context(self._watching(run, is_deep=True))
+                with self._running(run):
+                    try:
+                        future = next(iterator) if error is None else iterator.throw(error)
+                    except StopIteration as end:
+                        return end.value
+                if not (is_watched := self._is_only_task()):
+                    deep_watch.close()
                 try:
-                    future = next(iterator) if error is None else iterator.throw(error)
-                except StopIteration as end:
-                    return end.value
-            try:
-                error = yield future
-            except BaseException as thrown:
-                error = thrown
+                    error = yield future
+                except BaseException as thrown:
+                    error = thrown
+
+    def _is_only_task(self) -> bool:
+        """Return whether the actor has no other asyncio task, so one watch can span an await."""
+        execution, own = self._execution, asyncio.current_task()
+        if execution is None or execution.task is not own:
+            return False
+        return all(each is own or each.done() for each in execution.info.tasks or ())
 
     def _check_side_effects(self, start: Start, step: RunningStep) -> None:
         routes = map(self._context.runtime.session.actors.by_number.get, step.calls)

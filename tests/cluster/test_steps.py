@@ -452,3 +452,55 @@ def test_a_step_may_read_a_cached_property(kind, world):
         return answer
 
     assert [get(create(kind).run.remote(body))] == world.answers
+
+
+class Order:
+    is_paid = False
+
+    def pay(self):
+        self.is_paid = True
+
+
+@pytest.mark.parametrize("change", ["member", "element", "object", "method", "argument", "thread"])
+def test_a_repeat_loses_no_change_deep_in_the_state(change, world):
+    async def body(self):
+        self.counts, self.weights, local = [0] * 500, np.zeros(500), [0] * 500
+        self.orders = [Order() for _ in range(500)]
+        if change == "thread":
+            await zray.step(asyncio.to_thread, lambda: time.sleep(0.05) or self.orders[-1].pay())
+        else:
+            functions = {
+                "member": lambda: self.counts.__setitem__(-1, 1),
+                "element": lambda: self.weights.put(499, 1),
+                "object": lambda: self.orders[-1].pay(),
+                "method": self.orders[-1].pay,
+                "argument": lambda: local.__setitem__(-1, 1),
+            }
+            zray.step(functions[change])
+        world.crash()
+
+    with pytest.raises(CallRecoveryError, match="had changed"):
+        get(create("async state").run.remote(body))
+
+
+@ASYNC
+def test_a_local_client_and_a_sibling_task_may_change_during_a_step(kind, world):
+    async def body(self):
+        async def ask(question):
+            client.pay()
+            await asyncio.sleep(0.01 * len(self.rows))
+            return world.ask(question)
+
+        async def sibling(question):
+            self.rows.append(question)
+            self.rows.append(await zray.step(ask, question))
+
+        client = Order()
+        await asyncio.gather(sibling("a"), sibling("b"))
+        task = asyncio.create_task(sibling("c"))
+        await sibling("d")
+        await task
+        world.crash()
+
+    get(create(kind).run.remote(body))
+    assert sorted(world.questions) == [*"abcd"]

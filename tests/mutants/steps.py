@@ -85,8 +85,8 @@ STEPS = (
     Fault(
         "durable methods: a change inside a nested value goes unnoticed",
         "actors/recovery/step_values.py",
-        "if len(parts) < _MEMBERS_MAX:",
-        "if False:",
+        "level += islice(members, limit)",
+        "pass",
         "tests/cluster/test_steps.py -k self.orders",
     ),
 )
