@@ -14,12 +14,14 @@ from __future__ import annotations
 
 import ctypes
 import pickle
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
 from zray.errors import ReplayError
 from zray.protocol import knobs
+
+from .tensors import has_hooks
 
 NOT_A_PLAIN_PICKLE = "this pickle is part of an actor's checkpoint, which only zray can load"
 
@@ -75,9 +77,16 @@ def saved_view(position: int) -> Any:
 
 
 class MemoryTable:
-    """The arrays and tensors of one pickle. They must not change until the parts are written."""
+    """The arrays and tensors of one pickle. They must not change until the parts are written.
 
-    def __init__(self) -> None:
+    Args:
+        bytearrays: the ids of the bytearrays in the pickle. Their arrays are saved as views.
+    """
+
+    def __init__(self, bytearrays: Collection[int] = ()) -> None:
+        self._bytearrays = bytearrays
+        self.has_hooks = False
+        """Whether a tensor has a hook for its gradient, which no pickle has."""
         self._values: list[Any] = []
         self._views: list[_View] = []
         self._spans: list[_Span] = []
@@ -102,6 +111,10 @@ class MemoryTable:
         if not array.nbytes:
             return NotImplemented
         address, base = _address_of(array), array.base
+        if self._bytearrays and id(owner := _owner_of(array)) in self._bytearrays:
+            offset = address - ctypes.addressof(ctypes.c_char.from_buffer(owner))
+            layout = array.shape, array.dtype, offset, array.strides
+            return _view_of_bytearray, (owner, layout, array.flags.writeable)
         if not array.dtype.hasobject:
             view = _View(0, address, array.dtype, array.shape, array.strides, array.flags.writeable)
             return self._add(array, view, array.strides, array.itemsize)
@@ -114,6 +127,7 @@ class MemoryTable:
         """Return the reduction of any tensor, with its gradient and attributes."""
         if tensor.grad_fn is not None:
             return self._reduce_intermediate(tensor)
+        self.has_hooks |= has_hooks(tensor)
         attributes: dict[str, Any] = {}
         if type(tensor) is torch.Tensor and _is_strided_cpu(tensor, torch):
             size, strides = tensor.element_size(), tensor.stride()
@@ -136,6 +150,15 @@ class MemoryTable:
             return _view_of_leaf, (base, first, (*tensor.shape,), tensor.stride())
         self.has_graph = True
         return _without_graph, (tensor.detach(),)
+
+    def viewed_bytearrays(self) -> set[int]:
+        """Return the ids of the bytearrays that arrays view, and that no tensor views with them."""
+        viewed, with_tensors = set[int](), set[int]()
+        for _low, _high, members in _merged(self._spans):
+            arrays = [self._values[at] for at in members if type(self._views[at].dtype) is not str]
+            owners = (id(each) for each in map(_owner_of, arrays) if type(each) is bytearray)
+            (viewed if len(arrays) == len(members) else with_tensors).update(owners)
+        return viewed - with_tensors
 
     def finish(self) -> tuple[Any, list[bytes | memoryview]]:
         """Return the description for load_views(), and the bytes of all regions in order."""
@@ -164,6 +187,13 @@ class MemoryTable:
 def _address_of(array: Any) -> int:
     address: int = array.__array_interface__["data"][0]
     return address
+
+
+def _owner_of(array: Any) -> Any:
+    base = array.base
+    while isinstance(base, type(array)):
+        base = base.base
+    return base.obj if type(base) is memoryview else base
 
 
 def _bytes_at(owner: Any, address: int, nbytes: int) -> Any:
@@ -264,6 +294,15 @@ def _view_of_objects(base: Any, first: int, shape: Any, strides: Any) -> Any:
     from numpy.lib.stride_tricks import as_strided
 
     return as_strided(base.reshape(-1)[first:], shape, strides)
+
+
+def _view_of_bytearray(owner: bytearray, layout: Any, is_writable: bool) -> Any:
+    import numpy as np
+
+    shape, dtype, offset, strides = layout
+    array: Any = np.ndarray(shape, dtype, np.frombuffer(owner, np.uint8), offset, strides)
+    array.flags.writeable = is_writable
+    return array
 
 
 def _view_of_leaf(base: Any, first: int, shape: Any, strides: Any) -> Any:

@@ -83,7 +83,8 @@ def _form_of_instance(kind: Any, is_strict: bool, custom: Form | None) -> Form:
             return lambda value: {name: getattr(value, name, None) for name in sorted(names)}
         if issubclass(kind, tuple) and hasattr(kind, "_fields") and not kind.__dictoffset__:
             return tuple
-    return partial(_of_reduction, reduce or _reduce, ignored)
+    form = partial(_of_reduction, reduce or _reduce, ignored)
+    return partial(_of_module, form) if issubclass(kind, _class("torch.nn", "Module")) else form
 
 
 @lru_cache(maxsize=knobs.memoized(256))
@@ -208,6 +209,17 @@ def _of_tensor(tensor: Any) -> Any:
     return str(tensor.dtype), elements, attributes, *tensor.shape
 
 
+def _of_module(form: Form, module: Any) -> Any:
+    """Number the hooks of a torch module by their rank, because a process counter gives the ids."""
+    content = form(module)
+    if type(content) is not tuple or type(state := content[1]) is not dict:
+        return content
+    tables = {k: v for k, v in state.items() if type(v) is OrderedDict and v and "_hooks" in k}
+    ids = sorted({key for each in tables.values() for key in each})
+    ranked = {k: [(ids.index(key), hook) for key, hook in v.items()] for k, v in tables.items()}
+    return content[0], state | ranked, *content[2:]
+
+
 def _of_storage(storage: Any) -> Any:
     torch = sys.modules["torch"]
     return torch.empty(0, dtype=torch.uint8).set_(storage.untyped().cpu())
@@ -321,6 +333,7 @@ _LIBRARY_FORMS: tuple[tuple[str, str, Form], ...] = (
     ("datetime", "date", str),
     ("numpy", "generic", _of_scalar),
     ("torch", "Tensor", _of_tensor),
+    ("torch.utils.hooks", "RemovableHandle", lambda _handle: None),
     ("torch", "TypedStorage", _of_storage),
     ("torch", "UntypedStorage", _of_storage),
     ("pyarrow", "Table", _of_arrow_table),

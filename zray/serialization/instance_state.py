@@ -19,6 +19,7 @@ import contextlib
 import copyreg
 import io
 import pickle
+import re
 import struct
 import sys
 from collections.abc import Collection, Mapping
@@ -30,6 +31,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from zray.errors import SerializationError
+from zray.protocol import version
 
 from . import (
     aliasing,
@@ -44,12 +46,14 @@ from . import (
 from .definitions import reduce_singleton
 from .reducers import by_value_pickler, custom_reducers, dump_by_value, install_tensor_reducer
 from .snapshots import is_by_reference
-from .start_hook import UNSET, Transient
+from .start_hook import START_HOOK, UNSET, Transient
 
 _TAG, _TAG_1 = b"S2", b"S1"
 REDUCE_STORED = "_reduce_stored"
 """The method with which one of zray's own types replaces __reduce__ in stored values."""
 _HEADER = struct.Struct("<2sQQ")
+_BYTEARRAY = re.compile(pickle.BYTEARRAY8 + rb".{5}\x00{3}", re.DOTALL)
+"""The opcode and the length of a bytearray in a pickle."""
 _NEW: Any = copyreg.__newobj__  # type: ignore[attr-defined]
 """The function with which pickle creates an instance without calling __init__."""
 
@@ -170,6 +174,7 @@ class StateCodec:
     def __init__(self, cls: type, table: bindings.Bindings | None = None) -> None:
         self.cls, self.table = cls, table or bindings.Bindings(cls)
         self.names = stored_names.StoredNames(self.table, is_migrating=hasattr(cls, "__setstate__"))
+        self._has_warned = False
         self._needed_reducers = False
         """Whether the last state did. That decides which pickler runs first, but not the bytes."""
 
@@ -226,16 +231,38 @@ class StateCodec:
         finally:
             contained_refs.stop(refs)
 
-    def _dump(self, content: Any, instance: Any, refs: list[Any]) -> EncodedState:
+    def _dump(
+        self, content: Any, instance: Any, refs: list[Any], bytearrays: Collection[int] = ()
+    ) -> EncodedState:
         install_tensor_reducer()
-        file, table = io.BytesIO(), aliasing.MemoryTable()
+        file, table, ref_count = io.BytesIO(), aliasing.MemoryTable(bytearrays), len(refs)
         pickler = _pickler()(file, self, instance, table, refs)
         pickler.dump(content)
+        body = file.getvalue()
+        may_share = pickler.array_type in pickler.kinds and _BYTEARRAY.search(body)
+        if may_share and not bytearrays and version.in_use() >= 6:
+            # pickle has no hook for a bytearray, so only a second pass can refer to one.
+            viewed = table.viewed_bytearrays()
+            if shared := viewed and viewed & pickler.memo.copy().keys():
+                del refs[ref_count:]
+                return self._dump(content, instance, refs, shared)
+        if table.has_hooks and instance is not None:
+            self._warn_of_hooks()
         description, regions = table.finish()
-        head, body = pickle.dumps(description, 5), file.getvalue()
+        head = pickle.dumps(description, 5)
         parts = [_HEADER.pack(_TAG, len(head), len(body)) + head, body, *regions]
         kinds = pickler.kinds - {_NewInstance}
         return EncodedState(parts, sum(map(len, parts)), (*refs,), table.has_graph, kinds)
+
+    def _warn_of_hooks(self) -> None:
+        may_register = hasattr(self.cls, START_HOOK) or hasattr(self.cls, "__setstate__")
+        if not (self._has_warned or may_register):
+            self._has_warned = True
+            print(
+                f"zray: the saved state of {self.cls.__name__} lacks the hooks of its tensors, so a"
+                " restart loses them. Call register_hook() in __zray_start__",
+                file=sys.stderr,
+            )
 
     def dumps(self, value: Any, instance: Any = None) -> EncodedState:
         """Encode any value, or raise SerializationError. `instance` is left out of it."""

@@ -52,6 +52,10 @@ def reduce_tensor(tensor: Any) -> Any:
     return rebuild_tensor, (pickle.PickleBuffer(memory), layout)
 
 
+def has_hooks(tensor: Any) -> bool:
+    return bool(tensor._backward_hooks)
+
+
 def _is_plain(tensor: Any) -> bool:
     """Return whether the memory and the layout describe a tensor completely."""
     torch: Any = sys.modules["torch"]
@@ -59,7 +63,7 @@ def _is_plain(tensor: Any) -> bool:
         tensor.is_cpu
         and tensor.layout == torch.strided
         and not (tensor.is_nested or tensor.is_quantized or tensor.is_conj() or tensor.is_neg())
-        and not (tensor.__dict__ or tensor._backward_hooks or any(getattr(tensor, "names", ())))
+        and not (tensor.__dict__ or has_hooks(tensor) or any(getattr(tensor, "names", ())))
         and bool(tensor.data_ptr() or not tensor.numel())
     )
 

@@ -274,3 +274,15 @@ def test_a_later_run_of_an_edited_script_has_the_stored_hashes(run):
 
 def test_the_order_of_an_ordered_dict_counts():
     assert lenient(OrderedDict(a=1, b=2)) != lenient(OrderedDict(b=2, a=1))
+
+
+@pytest.mark.slow
+def test_the_ids_of_torch_hooks_do_not_count():
+    torch = pytest.importorskip("torch")
+
+    def hooked(*hooks):
+        module = torch.nn.ReLU()
+        module.handles = [module.register_forward_hook(each, always_call=True) for each in hooks]
+        return lenient(module)
+
+    assert hooked(min, max) == hooked(min, max) != hooked(max, min)

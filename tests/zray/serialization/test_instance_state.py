@@ -161,3 +161,24 @@ def test_a_state_lists_the_refs_that_getstate_pickles(state):
             return state
 
     assert StateCodec(SelfPickling).encode(SelfPickling()).refs == ("ref",)
+
+
+def test_an_array_still_views_a_bytearray_of_the_state(monkeypatch):
+    monkeypatch.setattr("zray.protocol.version.in_use", lambda: 6)
+    value = Takes()
+    value.rows = np.frombuffer(memoryview(data := bytearray(12))[4:], "u1").reshape(2, 4).T[::-1]
+    value.data, value.part = data, np.frombuffer(bytearray(1 << 20), "u1")[:2]
+    assert len(encode(value)) < 1000
+    value = next_life(next_life(value))
+    value.rows[0, 1] = 7
+    assert value.data == bytes(11) + b"\7"
+
+
+@pytest.mark.slow
+def test_a_warning_says_that_the_hooks_of_a_tensor_are_not_saved(capsys):
+    torch = pytest.importorskip("torch")
+    for value, is_warned in ((Takes(), False), (Refers(), True)):
+        value.model = torch.nn.Linear(1, 1)
+        value.model.weight.register_hook(abs)
+        encode(value)
+        assert ("__zray_start__" in capsys.readouterr().err) == is_warned
