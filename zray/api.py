@@ -89,7 +89,7 @@ def put(value: Any) -> Any:
         if not (current.lock._is_owned() and current.connection.is_reentered()):
             recorder = current.hooks.recorder
             if recorder is not None and recorder.is_recording():
-                return recorder.put(sys._getframe(1).f_code.co_name, partial(put, value))
+                return recorder.put(sys._getframe(1).f_code.co_name, partial(put, value), value)
             ref: ObjectRef[Any] = current.objects.put(value, partial(ObjectRef, current))
             if current.hooks.on_put is not None and type(ref.key) is int:
                 current.hooks.on_put(ref.key)

@@ -380,3 +380,32 @@ def test_unrecoverable_actors_are_rejected_with_the_reason(node):
 
     with pytest.raises(ActorDiedError, match="lock"):
         zray.get(Holds.remote().hold.remote(), timeout=20)
+
+
+@pytest.mark.parametrize("how", ["put", "call"])
+def test_a_replay_runs_the_reducers_of_what_a_call_has_sent(node, how):
+    class Batch:
+        def __init__(self):
+            self.rows = []
+
+        def __reduce__(self):
+            rows, self.rows = self.rows, []
+            return list, (rows,)
+
+    @zray.remote(recovery="replay", num_cpus=0)
+    class Sender:
+        rows = ()
+
+        def send(self, other):
+            batch = Batch()
+            batch.rows.append(1)
+            zray.put(batch) if how == "put" else other.read.remote(batch)
+            self.rows = batch.rows
+
+        def read(self, *_batch):
+            return self.rows
+
+    sender, other = Sender.remote(), Sender.remote()
+    zray.get(sender.send.remote(other), timeout=20)
+    zray.kill(sender, no_restart=False)
+    assert zray.get(sender.read.remote(), timeout=20) == []

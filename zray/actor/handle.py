@@ -263,7 +263,7 @@ class ActorMethod(CalledWithOptions):
         recorder, submit = self._runtime.hooks.recorder, partial(self._submit, args, kwargs)
         if recorder is None or not self._is_recorded():
             return ObjectRef(self._runtime, submit())
-        ref: ObjectRef[Any] = recorder.call(self._route, self._call_name, submit)
+        ref: ObjectRef[Any] = recorder.call(self._route, self._call_name, submit, (args, kwargs))
         return ref
 
     def options(self, **options: Any) -> ActorMethod:

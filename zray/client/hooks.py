@@ -119,7 +119,7 @@ class Recorder(Protocol):
     def track(self, ref: Any) -> None:
         """Take note of a reference that has been unpickled."""
 
-    def put(self, site: str, store: Callable[[], Any]) -> Any:
+    def put(self, site: str, store: Callable[[], Any], value: Any) -> Any:
         """Store a value for the function that is named `site`."""
         ...
 
@@ -132,7 +132,9 @@ class Recorder(Protocol):
     def observe(self, label: str, read: Callable[[], Any]) -> Any:
         """Return the plain data that `read` learns from other processes."""
 
-    def call(self, route: ActorRoute, method: MethodField, submit: Callable[[], int]) -> Any:
+    def call(
+        self, route: ActorRoute, method: MethodField, submit: Callable[[], int], values: Any = ()
+    ) -> Any:
         """Call an actor. `submit` returns the number of the call's only result."""
         ...
 

@@ -31,6 +31,7 @@ from threading import get_ident
 from typing import Any
 from zlib import crc32
 
+from zray.errors import SerializationError
 from zray.journal import journal_reader
 from zray.journal.journal_reader import JournaledCall
 from zray.protocol import outcome
@@ -38,6 +39,7 @@ from zray.protocol.ids import OBJECT_ID_BYTES, ObjectId
 from zray.protocol.method_names import MethodField, name_of
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
+from zray.serialization import blob
 from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute
 
@@ -155,9 +157,10 @@ class InteractionLog:
             self._pins.created.append(weakref.ref(ref))
             self._tracker.baseline += self._log.is_replayed
 
-    def put(self, site: str, store: Callable[[], Ref]) -> Ref:
+    def put(self, site: str, store: Callable[[], Ref], value: Any) -> Ref:
         label = f"put in {site}"
         if self._pins.is_replaying and self._earlier[label]:
+            self._run_reducers(value)
             return restore(self._earlier[label].popleft())
         ref: Ref = self._inside(store, is_pickling=True)
         self._pins.created.append(weakref.ref(ref))
@@ -221,7 +224,9 @@ class InteractionLog:
         self._after_wait()
         return result
 
-    def call(self, route: ActorRoute, method: MethodField, submit: Callable[[], int]) -> Ref:
+    def call(
+        self, route: ActorRoute, method: MethodField, submit: Callable[[], int], values: Any = ()
+    ) -> Ref:
         if self._outgoing.call_form is not None:
             method, _leading = self._outgoing.call_form(method)
         label = f"call of {name_of(method)}"
@@ -235,6 +240,7 @@ class InteractionLog:
         else:
             if route.is_journaled:
                 self._outgoing.skip(submit)
+            self._run_reducers(values)
             return restore(earlier_id)
         ref: Ref = ObjectRef(self._runtime, number)
         position = self._outgoing.last_position if route.is_journaled else 0
@@ -284,6 +290,12 @@ class InteractionLog:
         finally:
             self._tracker.resume()
             self.is_paused = self._determinants.is_paused = self._determinants.is_pickling = False
+
+    def _run_reducers(self, value: Any) -> None:
+        """Pickle a value that a replay does not send, because a reducer may change the state."""
+        # The first run has sent the value, so it need not be picklable any more.
+        with contextlib.suppress(SerializationError):
+            self._inside(partial(blob.encode, value))
 
     def _record(self, label: str, result: Any) -> None:
         if not self._pins.is_replaying:
