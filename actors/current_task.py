@@ -6,7 +6,7 @@ get_runtime_context() and recursive cancellation depend on this.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from threading import get_ident
@@ -141,8 +141,21 @@ def cancel_children(
         runtime.tasks.cancel_number(number, recursive=True, is_implicit=is_implicit)
 
 
-def separate_decimal_context() -> None:
-    """Copy the decimal context, which programs change in place, and copy_context() shares."""
+def separate_decimal_context() -> Callable[[], None] | None:
+    """Copy the decimal context, which programs change in place, and copy_context() shares.
+
+    Returns a function that writes the changed settings of the copy back, or None without decimal.
+    """
     decimal: Any = sys.modules.get("decimal")
-    if hasattr(decimal, "setcontext"):
-        decimal.setcontext(decimal.getcontext().copy())
+    if not hasattr(decimal, "setcontext"):
+        return None
+    shared = decimal.getcontext()
+    before, own = shared.copy(), shared.copy()
+    decimal.setcontext(own)
+
+    def write_back() -> None:
+        for name in ("prec", "rounding", "traps", "Emin", "Emax", "capitals", "clamp"):
+            if getattr(own, name) != getattr(before, name):
+                setattr(shared, name, getattr(own, name))
+
+    return write_back

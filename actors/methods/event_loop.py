@@ -313,14 +313,15 @@ class EventLoop:
             await asyncio.sleep(0)  # An eager task factory would recurse through a backlog.
         running = Execution(call.client, call.number, method.label, instance.info)
         running.task = self._tasks[call]
-        if instance.variables:
-            instance.load_variables()
+        write_back = instance.load_variables() if instance.variables else None
         current_task.local.set(running)
         try:
             may_skip = call.deadline or call.members or call.is_cancelled
             if not may_skip or self._dispatcher.recheck(instance, call):
                 await self._calls.execute_async(instance, call, running, method)
         finally:
+            if write_back is not None:
+                write_back()
             running.task = None
             del self._tasks[call]
             current_task.local.set(None)  # The next synchronous methods run in this context.

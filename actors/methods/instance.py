@@ -309,10 +309,11 @@ class Instance:
             pairs = copy_context().items()
             self.variables = {k: v for k, v in pairs if not k.name.startswith("zray_")}
 
-    def load_variables(self) -> None:
+    def load_variables(self) -> Callable[[], None] | None:
+        """Set the variables of a call, and return what separate_decimal_context() does."""
         for variable, value in self.variables.items():
             variable.set(value)
-        current_task.separate_decimal_context()
+        return current_task.separate_decimal_context()
 
     def stop_started(self) -> None:
         """Let an instance that is being replaced release what its __zray_start__ has acquired."""

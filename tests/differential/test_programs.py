@@ -222,4 +222,5 @@ def test_async_calls_begin_with_the_context_of_init_and_do_not_share_it(run):
 
         money = Money.remote()
         assert get([money.third.remote(each) for each in (0, 2)]) == ["0.333", "0.33333"]
+        assert get([money.third.remote(0) for _ in range(2)]) == ["0.33333"] * 2
     """)
