@@ -170,10 +170,11 @@ def test_calls_share_a_pickle_until_they_may_block(kind, tmp_path):
     zray.get(refs[100])
     os.kill(pid, 9)
     assert zray.get(refs) == [*range(1001, 2001)]
-    zray.get([index.add.remote() for _ in range(300)] + [index.use_gates.remote()])
-    refs = [index.add.remote(gate) for gate in [""] * 5 + [str(tmp_path / "gate")]]
+    zray.get([index.add.remote() for _ in range(300)])
+    zray.get(index.use_gates.remote())
+    refs = [index.add.remote(gate) for gate in [""] * 30 + [str(tmp_path / "gate")]]
     try:
-        assert zray.get(refs[-2], timeout=10) == 2305
+        assert zray.get(refs[-2], timeout=10) == 2330
     finally:
         (tmp_path / "gate").touch()
 

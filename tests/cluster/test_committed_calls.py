@@ -132,17 +132,17 @@ def test_tasks_whose_calls_look_the_same_get_their_own_first_replies(make, kind,
     async def ask_both(_self, other):
         is_repeat, answered = attempt(tmp_path / "n") > 1, asyncio.Event()
 
-        async def ask(item, is_second):
+        async def ask(is_second):
             if is_second:
                 await answered.wait()
-            reply = await other.add.remote(after.remote(tmp_path, item))
+            reply = await other.run.remote(count_rows, None)
             answered.set()
             return reply
 
-        replies = await asyncio.gather(ask("a", is_repeat), ask("b", not is_repeat))
+        replies = await asyncio.gather(ask(is_repeat), ask(not is_repeat))
         return replies if is_repeat else die()
 
-    assert get(make(kind, AsyncAccount).run_async.remote(ask_both, make("key"))) == ["a", "b"]
+    assert get(make(kind, AsyncAccount).run_async.remote(ask_both, make("key"))) == [0, 1]
 
 
 def shuffled(items):

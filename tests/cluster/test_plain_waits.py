@@ -295,6 +295,19 @@ def test_a_repeat_continues_the_numbers_of_a_key_that_is_seeded_by_its_hook(make
     assert get(calls) == [oracle.random(), oracle.random()]
 
 
+def test_a_repeat_draws_the_numbers_of_an_active_key_without_a_seed(make, tmp_path):
+    def send(_self, other):
+        zray.get(other.add.remote(number := random.random()))
+        if not (tmp_path / "died").exists():
+            (tmp_path / "died").touch()
+            os._exit(1)
+        return number
+
+    key, other = make()["a"], make()["b"]
+    get(key.add.remote(None))
+    assert [get(key.run.remote(send, other)), None] == get(other.add.remote(None))
+
+
 def test_the_task_of_a_method_keeps_its_key_in_memory(make):
     keys, gate = make(MixedKey), Gate.remote()
 

@@ -320,11 +320,11 @@ DURABLE = (
         _PLAIN + "own_random_numbers",
     ),
     Fault(
-        "commits: a repeat draws from the seed of its hook",
+        "commits: the repeat of an active key draws other numbers",
         "actors/keyed/activations.py",
         "self._random.repeat(turn, is_loaded=True)",
         "pass",
-        _PLAIN + "seeded_by_its_hook",
+        _PLAIN + "active_key_without_a_seed",
     ),
     Fault(
         "commits: a key leaves memory with its method's task",

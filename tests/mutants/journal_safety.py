@@ -31,6 +31,13 @@ JOURNAL_SAFETY = (
         _BLOCKED + "single-Orders-compute",
     ),
     Fault(
+        "group commit: the blocking analysis outlasts a call that may block",
+        "actors/recovery/journaled_executor.py",
+        "self._checkpointer.analysis.on_unchecked_call(call)",
+        "pass",
+        _BLOCKED + "share_a_pickle",
+    ),
+    Fault(
         "arguments: a record reaches the replica before its objects",
         "actors/recovery/reference_pins.py",
         "missing := needed - self._replicated",
