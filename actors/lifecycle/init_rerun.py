@@ -16,6 +16,7 @@ import threading
 import types
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator, Iterable
+from datetime import date
 from enum import Enum
 from typing import Any
 
@@ -24,11 +25,13 @@ from xxhash import xxh3_128_intdigest
 from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.serialization import arrays
+from zray.serialization.blob import PLAIN
 from zray.serialization.exception_fields import one_line
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.reducers import by_value_pickler, dump_by_value
 from zray.serialization.start_hook import UNSET, attributes_of, set_attributes
 
+from ..method_warnings import warn_once
 from ..methods.background_work import owned_by, run_in_steps, variables_of
 from ..methods.consumers import Work
 from ..methods.references import reachable
@@ -46,7 +49,7 @@ async def rerun_on_state(value: Any, init: Callable[[], Any], started: Started) 
     """Run __init__ on a restored instance, and raise UserError if it changes the state."""
     guard = _Guard(value)
     before = guard.checksums(guard.saved)
-    with _holding_threads(started) as has_returned:
+    with _holding_threads(started, guard.on_thread_released) as has_returned:
         with guard.installed():
             await run_in_steps(init, guard.step)
         has_returned.set()
@@ -59,6 +62,11 @@ async def rerun_on_state(value: Any, init: Callable[[], Any], started: Started) 
                 del before[name]
         guard.verify(before)
         _Loader(value, held).load(guard.saved, guard.ignored)
+    for name, key in guard.undone.items():
+        warn_once(
+            f"the upgrade of {type(value).__name__} keeps the saved {key!r} of its attribute"
+            f" {name!r}, which __init__ has assigned again. To renew it, use __zray_start__"
+        )
 
 
 @calls_user_code
@@ -94,9 +102,14 @@ class _Guard:
         self._is_in_step = False
         self._read: dict[str, int] = {}
         """The checksum of each attribute that __init__ has read, from before its current step."""
+        self._entries: dict[str, dict[Any, Any]] = {}
+        """A shallow copy of each of those attributes, from the same time."""
+        self._has_threads = False
         self.saved = attributes_of(value)
         self.ignored: dict[str, Any] = {}
         """The values that __init__ has assigned to saved attributes."""
+        self.undone: dict[str, Any] = {}
+        """The first entry of each attribute whose assignment was undone."""
         self.users = defaultdict[str, set[Work]](set)
         """The other tasks and threads that have used each attribute."""
 
@@ -107,6 +120,26 @@ class _Guard:
         self._is_in_step = was_in_step
         return checksums
 
+    def on_thread_released(self) -> None:
+        self._has_threads = True
+
+    def _watch(self, names: list[str]) -> None:
+        self._read |= self.checksums(names)
+        self._entries |= {name: {**_entries_of(self.saved[name])} for name in names}
+
+    def _undo_assignments(self) -> None:
+        """Treat a scalar that has replaced a saved entry like an assignment to an attribute."""
+        for name, before in self._entries.items():
+            entries = _entries_of(self.saved[name])
+            for key, old in before.items():
+                new = entries.get(key, old)
+                is_scalar = type(new) in PLAIN or isinstance(new, date)
+                if is_scalar and new is not old and (type(new), new) != (type(old), old):
+                    if self._has_threads:  # The change may be theirs.
+                        return
+                    entries[key] = old
+                    self.undone.setdefault(name, key)
+
     def verify(self, before: dict[str, int]) -> None:
         for name, checksum in self.checksums(before).items():
             if checksum != before[name] and not is_resource(self.saved[name]):
@@ -115,11 +148,13 @@ class _Guard:
     @contextlib.contextmanager
     def step(self) -> Generator[None]:
         """Verify the code between two awaits of __init__, during which no other task runs."""
-        self._read, self._is_in_step = self.checksums(self._read), True
+        self._watch([*self._read])
+        self._is_in_step = True
         try:
             yield
         finally:
             self._is_in_step = False
+        self._undo_assignments()
         self.verify(self._read)
 
     @contextlib.contextmanager
@@ -140,7 +175,7 @@ class _Guard:
                 if is_full and "put" in sys._getframe(1).f_code.co_names:
                     raise _changed(name)  # A put() would block for ever, before any check.
                 if name not in self._read:
-                    self._read |= self.checksums([name])
+                    self._watch([name])
             return cls.__getattribute__(target, name)
 
         def assign(target: Any, name: str, new: Any) -> None:
@@ -162,6 +197,12 @@ class _Guard:
             ) from error
         finally:
             object.__setattr__(value, "__class__", cls)
+
+
+def _entries_of(value: Any) -> dict[Any, Any]:
+    if isinstance(value, dict):
+        return value
+    return getattr(value, "__dict__", {}) if _is_record(value) else {}
 
 
 def _changed(name: str) -> errors.UserError:
@@ -195,7 +236,9 @@ def _checksum(attribute: Any, instance: Any) -> int:
 
 
 @contextlib.contextmanager
-def _holding_threads(started: Started) -> Generator[threading.Event]:
+def _holding_threads(
+    started: Started, on_release: Callable[[], None] = lambda: None
+) -> Generator[threading.Event]:
     """Hold new threads at their first call, and end the new work after an error.
 
     The caller sets the event when __init__ has returned.
@@ -206,8 +249,10 @@ def _holding_threads(started: Started) -> Generator[threading.Event]:
     def hold(*_event: object) -> None:
         sys.setprofile(earlier)
         thread = threading.current_thread()
-        if not thread.name.startswith("zray-") and has_returned.wait(_HOLD_S):
-            is_over.wait()
+        if not thread.name.startswith("zray-"):
+            if has_returned.wait(_HOLD_S):
+                is_over.wait()
+            on_release()
         if thread in stopped:
             raise SystemExit
 

@@ -23,7 +23,7 @@ from zray.protocol.specs import ROLLBACK
 from zray.refs import ObjectRef, restore
 from zray.serialization import stored_code
 from zray.serialization.module_sources import imported, stored_sources
-from zray.serialization.start_hook import has_start_hook
+from zray.serialization.start_hook import UNSET, has_start_hook, set_attributes
 
 from ..execution_context import ExecutionContext
 from ..methods.background_work import ConstructionRecorder
@@ -171,7 +171,8 @@ async def _restore_instance(
     value = instance.value = version.decode(snapshot.state)
     if not snapshot.arguments:
         return
-    args, kwargs = arguments = version.codec.loads(snapshot.arguments)
+    args, kwargs, *deleted = version.codec.loads(snapshot.arguments)
+    arguments = args, kwargs
     instance.construction = recorder.finish(value, arguments, is_shared=context.shared)
     if instance.construction is not None:
         return  # Its __setstate__ has created them.
@@ -207,6 +208,9 @@ async def _restore_instance(
         if timer.number >= first and timer.owner is instance.info:
             timers.cancel(timer)
     instance.construction = recorder.finish(value, arguments, is_shared=context.shared)
+    if instance.construction is not None:
+        deleted = [*instance.construction.data.intersection(deleted)]
+    set_attributes(value, dict.fromkeys(deleted, UNSET))
 
 
 def _add_timer(context: ExecutionContext, row: _TimerRow) -> PreparedCall:

@@ -35,6 +35,8 @@ class Construction(NamedTuple):
     work: WeakSet[Work]
     arguments: Arguments
     """The arguments of __init__. The node drops them if the actor cannot restart."""
+    data: frozenset[str]
+    """The other attributes. A second __init__ must not bring back those that a call has deleted."""
 
 
 class Origin(NamedTuple):
@@ -93,7 +95,10 @@ class ConstructionRecorder:
             if is_resource(each) or (name in declared and each is not None)
         )
         work = owned_by(value, live_work(self._loops) - self._before, is_shared=is_shared)
-        return Construction(attributes, WeakSet(work), arguments) if attributes or work else None
+        data = frozenset(attributes_of(value)).difference(attributes, declared)
+        return (
+            Construction(attributes, WeakSet(work), arguments, data) if attributes or work else None
+        )
 
 
 def owned_by(value: Any, candidates: Iterable[Work], *, is_shared: bool) -> list[Work]:

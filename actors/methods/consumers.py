@@ -13,19 +13,27 @@ import gc
 import queue
 from collections import Counter, defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator
+from functools import lru_cache
 from inspect import getattr_static
-from itertools import islice
+from itertools import islice, pairwise
 from threading import Thread
 from types import AsyncGeneratorType, CodeType, FrameType, FunctionType
 from typing import Any
 
+from zray.protocol import knobs
 from zray.serialization.start_hook import attributes_of
 
 from .references import coroutines_of, frames_of, is_users_module, package_of
 from .resources import CONTAINERS, QUEUES, members_of
 
 Work = asyncio.Task[Any] | Thread
+_POPS = frozenset(("pop", "popleft", "popitem", "heappop"))
 _GETS = (asyncio.Queue.get.__code__, queue.Queue.get.__code__)
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def _instructions_of(code: CodeType) -> list[dis.Instruction]:
+    return [*dis.get_instructions(code)]
 
 
 def awaited_queue(work: Work) -> Any:
@@ -52,7 +60,7 @@ def consumed_by(work: Work, others: Container[CodeType] = ()) -> dict[Any, set[s
         code, variables = stack.pop()
         value: Any = None
         queues = list[Any]()
-        for instruction in dis.get_instructions(code):
+        for instruction in _instructions_of(code):
             name = instruction.argval
             if instruction.opname in ("LOAD_ATTR", "LOAD_METHOD"):
                 while queues:
@@ -115,9 +123,46 @@ def holds_batch(work: Work, value: Any) -> bool:
     )
 
 
+def holds_popped_item(work: Work) -> bool:
+    """Return whether a task still uses an item that it has popped from a list or a deque."""
+    for frame, callee in pairwise([*frames_of(work), None]):
+        if frame is None or _POPS.isdisjoint(frame.f_code.co_names):
+            continue
+        if not is_users_module(package_of(frame)):
+            continue
+        past = [each for each in _instructions_of(frame.f_code) if each.offset <= frame.f_lasti]
+        lines = {
+            _line_of(each) for each in past if each.opcode in dis.hasname and each.argval in _POPS
+        }
+        if any(line >= frame.f_lineno for line in lines):  # The awaited expression has the pop().
+            return True
+        stores = [each for each in past if each.opname.startswith("STORE_FAST")]
+        names = {_names_of(each)[0] for each in stores if _line_of(each) in lines}
+        items = {id(each) for name, each in frame.f_locals.items() if name in names} - {id(None)}
+        passed = callee.f_locals.values() if callee and package_of(callee) != "asyncio" else ()
+        if not items.isdisjoint(map(id, (*passed, *_live_values(frame, until="JUMP_BACKWARD")))):
+            return True
+    return False
+
+
+def _line_of(instruction: dis.Instruction) -> int:
+    return (instruction.positions and instruction.positions.lineno) or 0
+
+
+def _names_of(instruction: dis.Instruction) -> tuple[str, ...]:
+    return instruction.argval if type(instruction.argval) is tuple else (instruction.argval,)
+
+
 def _sleeps_without_item(work: Work) -> bool:
     frames = frames_of(work)
-    is_asleep = [each.f_code for each in frames[1:]] == [asyncio.sleep.__code__]
+    if isinstance(work, Thread):  # time.sleep() has no frame.
+        frames = [each for each in frames if package_of(each) != "threading"]
+        is_asleep = len(frames) == 1 and any(
+            each.argval in ("sleep", "wait") and _line_of(each) == frames[0].f_lineno
+            for each in _instructions_of(frames[0].f_code)
+        )
+    else:
+        is_asleep = [each.f_code for each in frames[1:]] == [asyncio.sleep.__code__]
     return is_asleep and all(
         isinstance(each, QUEUES) for each in _live_values(frames[0], until="JUMP_BACKWARD")
     )
@@ -127,11 +172,11 @@ def _live_values(frame: FrameType, until: str = "") -> Iterator[Any]:
     """Yield the local variables, but no arguments, that later lines read before assigning them."""
     code, variables = frame.f_code, frame.f_locals
     names = variables.keys() - code.co_varnames[: code.co_argcount]
-    for each in dis.get_instructions(code) if is_users_module(package_of(frame)) else ():
+    for each in _instructions_of(code) if is_users_module(package_of(frame)) else ():
         if each.offset > frame.f_lasti and each.opname == until:
             return
         if each.offset > frame.f_lasti and each.opname.startswith(("LOAD_FAST", "STORE_FAST")):
-            used = names.intersection(each.argval if type(each.argval) is tuple else [each.argval])
+            used = names.intersection(_names_of(each))
             names -= used
             if each.opname.startswith("LOAD"):
                 yield from (variables[name] for name in used)

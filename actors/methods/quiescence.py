@@ -75,6 +75,9 @@ class Quiescence:
         self._await_items()
         trial, substitutes = self._save_while_running(is_restarted=True)
         self._instance.is_stopping = True
+        if construction is not None:  # __init__ must bring back whatever the stop deletes.
+            deleted = construction.data.difference(attributes_of(self._value))
+            self._instance.construction = construction._replace(data=deleted)
         if hook is not None:  # A stop flag that the hook sets must not stop the new loop.
             flags = {name: each for name, each in self._saved().items() if type(each) is bool}
             substitutes = flags | substitutes

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from zray.protocol import version
 from zray.refs import ObjectRef
 from zray.serialization.instance_state import StateCodec
-from zray.serialization.start_hook import Transient
+from zray.serialization.start_hook import Transient, attributes_of
 
 from .instance import Instance
 from .versions import ClassVersion
@@ -17,7 +18,8 @@ class SavedState(NamedTuple):
 
     state: bytes
     arguments: bytes
-    """The arguments of __init__ if that must run again to create resources, or else b""."""
+    """The arguments of __init__ if that must run again to create resources, or else b"". From
+    cluster version 6, the names of the deleted attributes follow them."""
     refs: list[ObjectRef[Any]]
     failure: str = ""
     """Set if the actor has stopped, but only an earlier state could be saved."""
@@ -34,5 +36,7 @@ def save_state(instance: Instance, transient: Transient) -> SavedState:
     state = b"".join(encoded.parts)
     if instance.construction is None:
         return SavedState(state, b"", [*encoded.refs])
-    arguments = codec.dumps(instance.construction.arguments)
+    deleted = sorted(instance.construction.data.difference(attributes_of(instance.value)))
+    trailer = deleted if version.in_use() >= 6 else ()
+    arguments = codec.dumps((*instance.construction.arguments, *trailer))
     return SavedState(state, b"".join(arguments.parts), [*encoded.refs, *arguments.refs])

@@ -12,7 +12,7 @@ from zray.protocol import knobs
 from zray.protocol.sizes import listed
 
 from .background_work import describe, lineage_of, live_work, origins, owned_by
-from .consumers import Work, find_consumers, holds_batch
+from .consumers import Work, find_consumers, holds_batch, holds_popped_item
 from .references import frames_of, package_of
 
 POLL_S = 0.005
@@ -39,7 +39,7 @@ def unfinished_tasks(
     Call it in the thread of their loop.
 
     Args:
-        with_open_ended: add the tasks of calls, and the consumers that hold part of a batch.
+        with_open_ended: add the tasks of calls, and those with a list's item or part of a batch.
         others: further tasks, which may run get() for a consumer.
     """
     consumers = find_consumers(tasks, {*tasks, *others, *live_work(())})
@@ -48,7 +48,7 @@ def unfinished_tasks(
         for task in owned_by(value, tasks, is_shared=False)
         if task not in consumers and {*map(package_of, frames_of(task))} != {"asyncio"}
         if any(each in consumers for each in lineage_of(task))
-        or (with_open_ended and is_of_call(task))
+        or (with_open_ended and (is_of_call(task) or holds_popped_item(task)))
     ]
     return jobs + [
         task

@@ -1,7 +1,6 @@
 """Tests that an upgrade keeps the state from __init__, and the items of queues in progress."""
 
 import asyncio
-import contextlib
 import queue
 import random
 import sys
@@ -173,20 +172,58 @@ def test_only_the_tasks_of_an_async_init_may_change_the_state(isolation, resets)
 
     actor = zray.remote(Slow).options(isolation=isolation).remote()
     run(actor, lambda self: self.ticks.update(count=10**6))
-    with pytest.raises(UpgradeError, match="'ticks'") if resets else contextlib.nullcontext():
-        zray.upgrade(actor, Slow)
+    zray.upgrade(actor, Slow)
     assert_ticking(actor, 10**6)
+
+
+def test_a_second_init_replaces_no_entry_and_restores_no_deleted_attribute():
+    def prepare(self):
+        self.stats, self.coupon = {}, "unused"
+        self.stats["started"] = time.time()
+
+    actor = zray.remote(Service).remote(prepare)
+    before = run(actor, lambda self: delattr(self, "coupon") or self.stats)
+    with printed() as output:
+        for _ in range(2):
+            zray.upgrade(actor, Service)
+            assert run(actor, lambda self: (self.stats, hasattr(self, "coupon"))) == (before, False)
+        wait_until(lambda: "keeps the saved 'started' of its attribute 'stats'" in output())
+
+
+@pytest.mark.parametrize("recovery", [None, "state"])
+def test_an_upgrade_names_the_callbacks_of_calls_that_it_drops(recovery):
+    class Reminder:
+        async def __zray_start__(self):
+            self.tick()
+
+        def tick(self):
+            asyncio.get_running_loop().call_later(0.01, self.tick)
+
+        async def remind(self):
+            asyncio.get_running_loop().call_later(999, self.tick).cancel()
+            asyncio.get_running_loop().call_later(999, self.send)
+            await asyncio.sleep(0.03)
+
+        def send(self):
+            pass
+
+    actor = zray.remote(Reminder).options(**{"recovery": recovery} if recovery else {}).remote()
+    zray.get(actor.remind.remote())
+    with printed() as output:
+        zray.upgrade(actor, Reminder)
+        wait_until(lambda: "callbacks (send) are lost" in output())
 
 
 class Shipping:
     def __init__(self, kind):
         self.kind, self.done, self.ticks = kind, [], {"count": 0}
-        self.orders = queue.Queue() if kind == "thread" else asyncio.Queue()
+        self.orders = queue.Queue() if "thread" in kind else asyncio.Queue()
+        self.backlog = []
 
     def __zray_start__(self):
         self.ticker, self.pool = asyncio.create_task(count(self.ticks)), ThreadPoolExecutor(1)
-        if self.kind == "thread":
-            threading.Thread(target=self.thread, daemon=True).start()
+        if "thread" in self.kind:
+            threading.Thread(target=getattr(self, self.kind), daemon=True).start()
         elif self.kind not in ("call", "pool"):
             self.tasks = [asyncio.create_task(getattr(self, self.kind)()) for _ in range(2)]
 
@@ -195,6 +232,8 @@ class Shipping:
             asyncio.create_task(self.ship(seconds))  # noqa: RUF006
         elif self.kind == "pool":
             self.pool.submit(lambda done: time.sleep(seconds) or done.append(seconds), self.done)
+        elif "list" in self.kind:
+            self.backlog.append(seconds)
         else:
             self.orders.put_nowait(seconds)
 
@@ -244,6 +283,27 @@ class Shipping:
         while True:
             asyncio.create_task(self.ship(await self.orders.get()))  # noqa: RUF006
 
+    async def list_variable(self):
+        while True:
+            if self.backlog:
+                seconds = self.backlog.pop(0)
+                await self.ship(seconds)
+            else:
+                await asyncio.sleep(0.01)
+
+    async def list_argument(self):
+        while True:
+            await asyncio.sleep(0.01)
+            while self.backlog:
+                await self.ship(self.backlog.pop())
+
+    def polling_thread(self):
+        while True:
+            while not self.orders.empty():
+                time.sleep(seconds := self.orders.get())
+                self.done.append(seconds)
+            time.sleep(0.05)
+
     def thread(self):
         while True:
             time.sleep(seconds := self.orders.get())
@@ -273,7 +333,7 @@ def check_items_in_upgrades(actor, whole, cls):
 
 
 KINDS = ["counted", "uncounted", "polling", "supervised", "spawning", "thread", "call", "pool"]
-KINDS += ["flushing", "iterating"]
+KINDS += ["flushing", "iterating", "list_variable", "list_argument", "polling_thread"]
 
 
 @pytest.mark.parametrize(

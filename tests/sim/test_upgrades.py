@@ -117,3 +117,17 @@ def test_the_state_is_released_if_the_actor_dies_with_its_owner_node(cluster):
     with pytest.raises(zray.errors.ActorDiedError):
         cluster.result(program)
     cluster.run_until(lambda: not pinned(node), timeout_s=30)
+
+
+@scenario
+def test_an_upgrade_begins_only_when_the_gcs_has_its_code(cluster):
+    head = cluster.start(lease_s=100)
+    node = cluster.start()
+    note("go on")
+    with cluster.driver(node):
+        actor = zray.remote(num_cpus=0)(Old).options(**near(node)).remote()
+        zray.get(actor.node.remote())
+        cluster.stall(head, 10)
+        began_at = cluster.now
+        zray.upgrade(actor, New)
+        assert cluster.now >= began_at + 10

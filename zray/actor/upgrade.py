@@ -9,9 +9,10 @@ from typing import Any
 
 from zray import errors
 from zray.actor import ActorClass, ActorHandle, ActorMethod, ClassInfo
+from zray.client.core_worker import CoreWorker
 from zray.options.table import ActorOptions
 from zray.options.timeout import FOREVER_S, seconds
-from zray.protocol import knobs
+from zray.protocol import knobs, messages
 from zray.protocol.code_ids import ids_in_text
 from zray.protocol.method_names import SHARD_CODE, UPGRADE
 from zray.protocol.specs import WORKER_DIED, UpgradeSpec
@@ -62,7 +63,18 @@ def prepare_upgrade(
     if modules is not None and ((record := modules.for_upgrade()).is_snapshot or not in_cluster):
         spec = spec._replace(script_modules=record)
     runtime.functions.pin([class_id, *ids_in_text(repr(spec.script_modules))])
+    if in_cluster:
+        _await_stored_code(runtime, spec)
     return spec, captured
+
+
+def _await_stored_code(runtime: CoreWorker, spec: UpgradeSpec) -> None:
+    """Wait until the GCS has the code. It applies a node's writes in order, so any is a barrier."""
+    try:
+        runtime.rpc.request(messages.Kv("delete", ["zray-upgrades", spec.request]))
+    except errors.GcsError as error:
+        text = "zray: only one node may have the code of %s, so stop none until the GCS is back: %s"
+        _log.warning(text, spec.class_name, error)
 
 
 def apply_upgrade(actor: ActorHandle, spec: UpgradeSpec) -> None:
