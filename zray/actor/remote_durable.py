@@ -24,7 +24,6 @@ from zray.client import global_state
 from zray.host import state_directory
 from zray.host.paths import temporary_directories
 from zray.host.state_directory import machine_id
-from zray.jobs.table import JobTable
 from zray.journal import durable_directory, durable_site
 from zray.journal.durable_placement import (
     ClusterDirectory,
@@ -35,9 +34,8 @@ from zray.journal.durable_placement import (
 )
 from zray.options.placement import group_strategy
 from zray.options.table import ActorOptions, TaskOptions
-from zray.protocol import messages, version
+from zray.protocol import detached_jobs, messages, version
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
-from zray.protocol.detached_jobs import JobContext
 from zray.protocol.labels import parse_selector
 from zray.protocol.packing import packb
 from zray.protocol.runtime_env import PRELOAD, parts_of
@@ -254,13 +252,11 @@ def find_for_submitter(spec: DurableSpec) -> tuple[DurableSpec, bytes] | None:
     name = os.path.relpath(os.path.realpath(spec.directory), home)
     if len(os.fsencode(name)) > _NAME_BYTES:
         return None
-    job = JobContext.of(os.environ)
-    submitter = JobTable(runtime.rpc.request).find_member(job.job_id) if job else ""
     places = []
     for member, site in _member_records(name).items():
         moved = spec._replace(location=location_of(site.path), token=site.token)
         if stored := _state_if_visible(moved):
-            if member == (runtime.job.member or submitter):
+            if member == (runtime.job.member or _submitter()):
                 return stored, runtime.connection.node
             places.append(site.path)
     if places:
@@ -269,6 +265,13 @@ def find_for_submitter(spec: DurableSpec) -> tuple[DurableSpec, bytes] | None:
             *(spec.name, spec.directory, " or ".join(places)),
         )
     return None
+
+
+def _submitter() -> str:
+    if (job := detached_jobs.JobContext.of(os.environ)) is None:
+        return ""
+    entry = [detached_jobs.NAMESPACE, detached_jobs.MEMBER_PREFIX + job.job_id.encode()]
+    return (global_state.runtime().rpc.request(messages.Kv("get", entry)) or b"").decode()
 
 
 def record_site(

@@ -104,9 +104,6 @@ class JobTable:
     def put_member(self, job_id: str, member: str) -> None:
         self._kv("put", MEMBER_PREFIX + job_id.encode(), member.encode(), True)
 
-    def find_member(self, job_id: str) -> str:
-        return (self._kv("get", MEMBER_PREFIX + job_id.encode()) or b"").decode()
-
     def find_retry(self, job_id: str) -> JobSpec | None:
         """Return the spec of a job that has a retry left."""
         packed = self._kv("get", RETRY_PREFIX + job_id.encode())
