@@ -604,7 +604,8 @@ class ActorExecutor:
 
     def _on_stopped(self, instance: Instance) -> None:
         """End an actor that runs no call and will start none."""
-        self._report_remaining(instance)
+        for watcher in self._watchers() if instance.info.tasks else ():
+            watcher.report_remaining(instance.info)
         change, instance.code_changes.next = instance.code_changes.next, None
         if change is not None and instance.value is not None:
             self._reload(instance, change, has_served=True)
@@ -629,10 +630,6 @@ class ActorExecutor:
 
     def _watchers(self) -> list[BackgroundErrors]:
         return [watcher for each in self._task_watchers.valuerefs() if (watcher := each())]
-
-    def _report_remaining(self, instance: Instance) -> None:
-        for watcher in self._watchers() if instance.info.tasks else ():
-            watcher.report_remaining(instance.info)
 
     def _instance_of(self, failure: TaskFailure) -> Instance | None:
         instances = [*self.instances.values(), *self.creating.values()]
@@ -769,7 +766,6 @@ class ActorExecutor:
         """Run the shutdown hooks and exit functions, and then report the actors' exits."""
         instances = list(self.instances.values())
         for instance in instances:
-            self._report_remaining(instance)
             if instance.error is None and (loop := self._shut_down(instance)) is not None:
                 loop.wait_for_hooks()
         self.context.run_exit_functions()

@@ -174,8 +174,7 @@ class Dispatcher:
                 try:
                     lock.acquire()
                     if has_slice and (
-                        (now := _now()) < context.slice_end
-                        or (mailbox.inbox and mailbox.inbox[0].is_pinned)
+                        (now := _now()) < context.slice_end or mailbox.is_next_pinned
                     ):
                         taken = mailbox.advance(now)
                     else:

@@ -449,6 +449,10 @@ class Mailbox:
             self.inbox or self.parked or self.barrier or self.admitted_count
         )
 
+    @property
+    def is_next_pinned(self) -> bool:
+        return bool(self.inbox) and self.inbox[0].is_pinned
+
     def is_filling(self, first: ActorCall) -> bool:
         """Return whether the batch that starts with this call is waiting for more calls."""
         return self._batch_len > 0 and self.inbox[0] is first

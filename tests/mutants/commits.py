@@ -34,8 +34,8 @@ COMMITS = (
     Fault(
         "shortcuts: calls that undo each other are reads",
         "actors/recovery/checkpointer.py",
-        "self._commits.require_checkpoint()",
-        "pass",
+        "self._last.state != identity_of(encoded)",
+        "False",
         "tests/sim/test_reads.py -k undo",
     ),
     Fault(

@@ -54,3 +54,12 @@ def test_old_stamps_do_not_accumulate_and_a_value_that_they_might_supersede_fail
     assert stamps.admit(SLOW, Stamp(b"9", 8.5), now) is Reason.CANCELLED
     assert stamps.admit(FAST, Stamp(b"7", 7.5), now) is None, "one publisher's values are in order"
     assert stamps.admit(SLOW, Stamp(b"8", 9.5), now) is None
+
+
+def test_a_pinned_call_runs_next_although_its_caller_has_fallen_behind():
+    mailbox = Mailbox(callers := Callers(b"node", {}), {"": 1}, is_serial=True)
+    clients = enumerate((SLOW, SLOW, FAST), 1)
+    calls = [ActorCall(each, 0, ACTOR, number, "m", 1, b"", since=0.0) for number, each in clients]
+    mailbox.put(calls)
+    calls[0].is_pinned, callers.behind = True, frozenset([SLOW])
+    assert [mailbox.advance(0.0) for _ in calls] == [calls[0], calls[2], None]
