@@ -28,7 +28,7 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
-LINES_MAX = {"C": 60, "Node.js": 99, "Python": 59}
+LINES_MAX = {"C": 59, "Node.js": 99, "Python": 60}
 GUARDED_ENDPOINT = "tcp://10.0.0.7:7070"
 """The page's endpoint for the gateway with keys. The tests replace it with a loopback address."""
 LATE = {

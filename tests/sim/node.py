@@ -119,6 +119,9 @@ class SimPeers:
         self._forward = forward
         """Passes a message for a remote process to the local node."""
 
+    def backlogs(self, _stalled_s: float = 0.0) -> dict[bytes, int]:
+        return {}
+
     def _is_foreign(self, peer: bytes) -> bool:
         return self._forward is not None and node_of(peer) != node_of(self.own)
 

@@ -141,10 +141,15 @@ class SimWorker(SimRuntime):
                 yield from self._start(item)
             elif isinstance(item, ActorEnd):
                 self._end(item)
+            elif callable(item):
+                item()
             self._maybe_flush()
         self.flush()
         if self.uses_journals:
             self.context.actors.close()
+
+    def wake_reader(self) -> None:
+        """The simulation resumes the program after each message anyway."""
 
     def finished(self) -> None:
         self.flush()
