@@ -399,7 +399,7 @@ def test_a_replay_runs_the_reducers_of_what_a_call_has_sent(node, how):
         def send(self, other):
             batch = Batch()
             batch.rows.append(1)
-            zray.put(batch) if how == "put" else other.read.remote(batch)
+            zray.put(batch) if how == "put" else zray.get(other.read.remote(batch))
             self.rows = batch.rows
 
         def read(self, *_batch):
