@@ -119,7 +119,7 @@ class ActorExecutor:
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
         self._gc_at = 0.0
         self._task_watchers = WeakValueDictionary[int, BackgroundErrors]()
-        self._upgrades = Upgrades(context, self._watchers)
+        self._upgrades = Upgrades(context)
         self._system_methods: dict[str, Callable[..., Any]] = {
             STORE_SUBSCRIPTIONS: lambda instance: _require_journal(instance).store_subscriptions(),
             "__zray_checkpoint__": lambda instance: _require_journal(instance).request_checkpoint(),
@@ -604,8 +604,9 @@ class ActorExecutor:
 
     def _on_stopped(self, instance: Instance) -> None:
         """End an actor that runs no call and will start none."""
-        for watcher in self._watchers() if instance.info.tasks else ():
-            watcher.report_remaining(instance.info)
+        for reference in self._task_watchers.valuerefs() if instance.info.tasks else ():
+            if (watcher := reference()) is not None:
+                watcher.report_remaining(instance.info)
         change, instance.code_changes.next = instance.code_changes.next, None
         if change is not None and instance.value is not None:
             self._reload(instance, change, has_served=True)
@@ -627,9 +628,6 @@ class ActorExecutor:
         """Report the failed background tasks of a loop, and apply the restart policy to them."""
         watcher = BackgroundErrors(loop, self._report_task, self._crash_for_task)
         self._task_watchers[id(watcher)] = watcher
-
-    def _watchers(self) -> list[BackgroundErrors]:
-        return [watcher for each in self._task_watchers.valuerefs() if (watcher := each())]
 
     def _instance_of(self, failure: TaskFailure) -> Instance | None:
         instances = [*self.instances.values(), *self.creating.values()]

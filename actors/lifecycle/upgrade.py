@@ -10,7 +10,6 @@ from __future__ import annotations
 import gc
 import sys
 import time
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -23,11 +22,9 @@ from zray.serialization.exception_fields import one_line
 from zray.session.routes import ActorRoute
 
 from ..execution_context import ExecutionContext
-from ..methods.background_errors import BackgroundErrors
 from ..methods.code_changes import Reload
 from ..methods.executor import NotQuiescentError
 from ..methods.instance import Instance
-from ..methods.unfinished_work import some_of
 from .state_transfer import StateTransfer
 
 _SUBMISSIONS_WAIT_S = 5.0
@@ -48,10 +45,8 @@ def with_new_executor(start: ActorStart) -> ActorStart:
 class Upgrades:
     """Reloads the actors of one worker."""
 
-    def __init__(
-        self, context: ExecutionContext, watchers: Callable[[], list[BackgroundErrors]]
-    ) -> None:
-        self._context, self._watchers = context, watchers
+    def __init__(self, context: ExecutionContext) -> None:
+        self._context = context
         self._transfers: dict[Instance, StateTransfer] = {}
 
     # -- The system methods ----------------------------------------------------------------------
@@ -78,18 +73,7 @@ class Upgrades:
             advice = "Create attributes that can't be pickled in __zray_start__"
             return f"its state can't be saved: {error}. {advice}"
         changes.next = change
-        self._warn_of_callbacks(instance)
         return ""
-
-    def _warn_of_callbacks(self, instance: Instance) -> None:
-        if names := {
-            n for each in self._watchers() for n in each.pending_callbacks(instance.actor)
-        }:
-            print(
-                f"{instance.description} is being upgraded, and its pending call_later() callbacks"
-                f" ({some_of(sorted(names))}) are lost. Use method.options(after=...) instead",
-                file=sys.stderr,
-            )
 
     @staticmethod
     def failure(instance: Instance, request: bytes) -> str | None:

@@ -12,11 +12,10 @@ import asyncio
 import contextlib
 import contextvars
 import gc
-import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, cast
 
@@ -25,7 +24,7 @@ from zray.session.routes import sending_key
 
 from .. import current_task
 from .background_work import Origin, origins
-from .references import coroutines_of, is_users_module, package_of, usable_by
+from .references import coroutines_of, package_of, usable_by
 
 _CHECK_S = 0.1
 _GRACE_S = 2.0
@@ -121,10 +120,6 @@ class BackgroundErrors:
         self._create_task = loop.create_task
         # A task factory would be replaced by the one that the user's code sets.
         cast("Any", loop).create_task = self._create_watched  # vars() would slow the whole loop.
-        self._callbacks = weakref.WeakKeyDictionary[asyncio.TimerHandle, tuple[bytes, str]]()
-        """The actor and the name of each callback that the code of a call has scheduled."""
-        cast("Any", loop).call_later = partial(self._schedule, loop.call_later)
-        cast("Any", loop).call_at = partial(self._schedule, loop.call_at)
         loop.set_exception_handler(self._on_exception)
 
     def _create_watched(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
@@ -141,28 +136,6 @@ class BackgroundErrors:
                 info.tasks = weakref.WeakSet()
             info.tasks.add(task)
         return task
-
-    def _schedule(self, schedule: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        handle = schedule(*args, **options)
-        if is_users_module(str(sys._getframe(1).f_globals.get("__name__"))):
-            execution, task = current_task.current(), asyncio.current_task(self._loop)
-            # A serial loop also runs the callbacks of the start hook during calls.
-            is_own = _is_in_call(task) and (task is not None or not current_task.is_background())
-            is_timer = hasattr(handle, "when")  # uvloop has none for a delay of zero.
-            if execution and is_timer and is_own:
-                callback = args[1] if len(args) > 1 else options["callback"]
-                name = getattr(callback, "__name__", type(callback).__name__)
-                self._callbacks[handle] = execution.info.actor_id, name
-        return handle
-
-    def pending_callbacks(self, actor: bytes) -> Iterator[str]:
-        """Yield the name of each callback of an actor's calls that is not due yet (any thread)."""
-        for reference in self._callbacks.keyrefs():
-            handle = reference()
-            if handle and not handle.cancelled() and handle.when() > self._loop.time():
-                owner, name = self._callbacks.get(handle, (b"", ""))
-                if owner == actor:
-                    yield name
 
     def _on_done(self, origin: Origin, task: Any) -> None:
         # exception() would count as a retrieval. An exit has its own path.

@@ -190,30 +190,6 @@ def test_a_second_init_replaces_no_entry_and_restores_no_deleted_attribute():
         wait_until(lambda: "keeps the saved 'started' of its attribute 'stats'" in output())
 
 
-@pytest.mark.parametrize("recovery", [None, "state"])
-def test_an_upgrade_names_the_callbacks_of_calls_that_it_drops(recovery):
-    class Reminder:
-        async def __zray_start__(self):
-            self.tick()
-
-        def tick(self):
-            asyncio.get_running_loop().call_later(0.01, self.tick)
-
-        async def remind(self):
-            asyncio.get_running_loop().call_later(999, self.tick).cancel()
-            asyncio.get_running_loop().call_later(999, self.send)
-            await asyncio.sleep(0.03)
-
-        def send(self):
-            pass
-
-    actor = zray.remote(Reminder).options(**{"recovery": recovery} if recovery else {}).remote()
-    zray.get(actor.remind.remote())
-    with printed() as output:
-        zray.upgrade(actor, Reminder)
-        wait_until(lambda: "callbacks (send) are lost" in output())
-
-
 class Shipping:
     def __init__(self, kind):
         self.kind, self.done, self.ticks = kind, [], {"count": 0}
