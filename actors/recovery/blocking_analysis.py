@@ -249,9 +249,12 @@ class _Summary(NamedTuple):
 @lru_cache(maxsize=knobs.memoized(1024))
 def _summary_of(code: CodeType) -> _Summary:
     """Return the names that a function and its nested functions use, or raise _MayBlockError."""
-    summary = _Summary(set(), set())
-    for each in dis.get_instructions(code):
-        if each.opname in _BLOCKING_OPCODES:
+    summary, instructions = _Summary(set(), set()), [*dis.get_instructions(code)]
+    for_loops = {each.offset for each in instructions if each.opname == "FOR_ITER"}
+    for each in instructions:
+        # A `while` loop may poll a clock.
+        is_while = "BACKWARD" in each.opname and each.argval not in for_loops
+        if is_while or each.opname in _BLOCKING_OPCODES:
             raise _MayBlockError
         if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
             summary.globals.add(each.argval)

@@ -83,6 +83,11 @@ def test_a_computation_cannot_block(method):
     assert analysis_of(method)[0].cannot_block(call())
 
 
+def spins(_self, until):
+    while time.time() < until:
+        pass
+
+
 async def awaits(_self, ref):
     await ref
 
@@ -106,6 +111,7 @@ async def awaits(_self, ref):
         functools.wraps(Shop.add)(lambda _self: sleep(1)),
         functools.cache(lambda _self: sleep(1)),
         awaits,
+        spins,
     ],
 )
 def test_anything_else_may_block(method):
