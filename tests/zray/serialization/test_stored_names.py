@@ -126,3 +126,19 @@ def test_each_stored_format_is_bound_to_new_code(start, number):
     shop = codec.decode(state)
     assert (shop.step, prices(shop)) == (main.Shop().step, [5, 5])
     assert codec.loads(argument) is main.Step.PAID
+
+
+def test_a_global_that_many_methods_use_is_hashed_once(start):
+    methods = "".join(f"    def read_{each}(self): return TABLE\n" for each in range(10))
+    start(f"{SCRIPT}\nclass Reader:\n{methods}")
+    main, walks = sys.modules["__main__"], []
+
+    class Table(dict):
+        def items(self):
+            walks.append(self)
+            return super().items()
+
+    main.TABLE = Table(price=1)
+    code = bindings._code_of(vars(main.Reader))
+    assert len(walks) == 1
+    assert code["Reader.read_0.TABLE"] == code["Reader.read_9.TABLE"]
