@@ -18,6 +18,7 @@ from __future__ import annotations
 import builtins
 import contextlib
 import sys
+from collections import ChainMap
 from collections.abc import Generator, Mapping
 from enum import Enum
 from functools import partial
@@ -74,6 +75,8 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
 
     def __init__(self, *, reads_buffers: bool = True) -> None:
         install_tensor_reducer()  # The pickle of torch itself has the address of each storage.
+        # The pickler looks up the class of each instance, and a ChainMap searches in Python.
+        self.dispatch_table = _flattened(_ByValuePickler.dispatch_table)
         self._hash = state = xxhash.xxh3_128()
         super().__init__(
             SimpleNamespace(write=state.update),
@@ -308,6 +311,15 @@ class WorkerGlobals:
             if name not in self._warned:
                 self._warned.add(name)
                 print(_conflict_text(name, edited), file=sys.stderr)
+
+
+def _flattened(table: Mapping[type, Any]) -> dict[type, Any]:
+    if not isinstance(table, ChainMap):
+        return dict(table)
+    merged: dict[type, Any] = {}
+    for each in reversed(table.maps):
+        merged |= _flattened(each)
+    return merged
 
 
 def _conflict_text(name: _Name, edited: list[_Name]) -> str:
