@@ -40,8 +40,8 @@ class KeyRandom:
 
     def _read(self) -> Generators:
         self._watch.reset()
-        state = rng_state.dump_rng_state()
-        return Generators(state, rng_state.count_libraries(), rng_state.has_cached_gaussian(state))
+        packed = rng_state.dump_rng_state(state := rng_state.read_rng_state())
+        return Generators(packed, rng_state.count_libraries(), rng_state.has_cached_gaussian(state))
 
     def enter(self, activation: Activation) -> Generators:
         """Install the generators of a key, and return their state."""
@@ -64,8 +64,7 @@ class KeyRandom:
     def leave(self, activation: Activation) -> None:
         """Save the generators of the running key, if it has used them."""
         before = self._installed
-        # The watch sees neither the use of a cached number, nor a seed that brings one back.
-        if not (self._watch.has_changed() or before.has_cached_gaussian or activation.is_seeded):
+        if not self._may_have_changed(activation):
             return
         if (now := self._read()) != before:
             if before is self._spare:
@@ -73,6 +72,15 @@ class KeyRandom:
             activation.generators = self._installed = now
             if not activation.is_seeded:
                 activation.is_seeded = not rng_state.is_continuation(before.state, now.state)
+
+    def _may_have_changed(self, activation: Activation) -> bool:
+        # The watch sees neither the use of a cached number, nor a seed that brings one back.
+        if self._watch.has_changed() or self._installed.has_cached_gaussian:
+            return True
+        return activation.is_seeded and (
+            self._installed.libraries != rng_state.count_libraries()
+            or rng_state.has_cached_gaussian(rng_state.read_rng_state())
+        )
 
     def save(self, turn: Turn) -> None:
         """Write the row of the running key's generators, if they are seeded and have changed."""

@@ -35,9 +35,14 @@ def reseed_rngs() -> None:
         modules[TORCH_RNG_MODULE].manual_seed(seed)
 
 
-def dump_rng_state() -> bytes:
+def read_rng_state() -> tuple[Any, ...]:
     """Return the state of all generators."""
-    return pickle.dumps((random.getstate(), *_library_states()), 5)
+    return random.getstate(), *_library_states()
+
+
+def dump_rng_state(state: tuple[Any, ...] | None = None) -> bytes:
+    """Pickle a result of read_rng_state(), by default the present one."""
+    return pickle.dumps(state or read_rng_state(), 5)
 
 
 def _library_states() -> tuple[Any, list[bytes]]:
@@ -85,9 +90,9 @@ def load_rng_state(packed: bytes) -> None:
             torch.cuda.set_rng_state_all(devices)
 
 
-def has_cached_gaussian(packed: bytes) -> bool:
+def has_cached_gaussian(state: tuple[Any, ...]) -> bool:
     """Return whether `random` or numpy has kept the second number of a Gaussian pair."""
-    (_version, _twister, cached), numpy_state, *_added = pickle.loads(packed)
+    (_version, _twister, cached), numpy_state, _torch = state
     return cached is not None or bool(numpy_state and numpy_state["has_gauss"])
 
 
@@ -195,8 +200,8 @@ class RngChanges:
         if self._is_watched and not watch.has_changed():
             return b""
         watch.reset()
-        last, self._last = self._last, dump_rng_state()
-        self._is_watched = last == self._last and not has_cached_gaussian(last)
+        last, self._last = self._last, dump_rng_state(state := read_rng_state())
+        self._is_watched = last == self._last and not has_cached_gaussian(state)
         return b"" if last == self._last else self._last
 
 
