@@ -28,6 +28,9 @@ from .resources import CONTAINERS, QUEUES, members_of
 
 Work = asyncio.Task[Any] | Thread
 _POPS = frozenset(("pop", "popleft", "popitem", "heappop"))
+_VARIABLE_OPNAMES = frozenset(
+    name for name in dis.opname if "LOAD_FAST" in name or "DEREF" in name or "GLOBAL" in name
+)
 _GETS = (asyncio.Queue.get.__code__, queue.Queue.get.__code__)
 
 
@@ -72,7 +75,7 @@ def consumed_by(work: Work, others: Container[CodeType] = ()) -> dict[Any, set[s
                         seen.add(method)
                         receiver = dict.fromkeys(method.co_varnames[:1], owner)
                         stack.append((method, value.__globals__ | receiver))
-            elif any(each in instruction.opname for each in ("LOAD_FAST", "DEREF", "GLOBAL")):
+            elif instruction.opname in _VARIABLE_OPNAMES:
                 value = variables.get(name[-1] if type(name) is tuple else name)
             else:
                 continue
@@ -92,6 +95,8 @@ def find_consumers(candidates: Iterable[Work], everything: Collection[Work]) -> 
     """Return whether each consumer is busy. Pass tasks only in the thread of their loop."""
     others = {frame.f_code for each in everything for frame in frames_of(each)[:1]}
     consumers = {each: queues for each in candidates if (queues := consumed_by(each, others))}
+    if not consumers:
+        return {}
     # wait_for(), wait() and to_thread() run a consumer's get() in another task or thread.
     proxies = Counter(awaited_queue(each) for each in everything if each not in consumers)
 

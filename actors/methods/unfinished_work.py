@@ -45,12 +45,12 @@ def unfinished_tasks(
     consumers = find_consumers(tasks, {*tasks, *others, *live_work(())})
     jobs = [
         task
-        for task in owned_by(value, tasks, is_shared=False)
+        for task in tasks
         if task not in consumers and {*map(package_of, frames_of(task))} != {"asyncio"}
         if any(each in consumers for each in lineage_of(task))
         or (with_open_ended and (is_of_call(task) or holds_popped_item(task)))
     ]
-    return jobs + [
+    return owned_by(value, jobs, is_shared=False) + [
         task
         for task, is_busy in consumers.items()
         if is_busy or (with_open_ended and holds_batch(task, value))
