@@ -409,3 +409,49 @@ def test_a_replay_runs_the_reducers_of_what_a_call_has_sent(node, how):
     zray.get(sender.send.remote(other), timeout=20)
     zray.kill(sender, no_restart=False)
     assert zray.get(sender.read.remote(), timeout=20) == []
+
+
+@pytest.mark.parametrize("options", [{}, {"recovery": "state"}], ids=["plain", "journaled"])
+@pytest.mark.parametrize("how", ["call", "topic", "unanswered topic", "group"])
+def test_a_replay_runs_a_reducer_as_often_as_the_first_run(node, tmp_path, how, options):
+    class Counted:
+        count = 0
+
+        def __reduce__(self):
+            self.count += 1
+            return list, ()
+
+    @zray.remote(num_cpus=0, **options)
+    class Receiver:
+        def take(self, *_message):
+            if how == "unanswered topic":
+                wait_until((tmp_path / "replayed").exists)
+
+    @zray.remote(recovery="replay", num_cpus=0)
+    class Sender:
+        def __init__(self, group):
+            self.group = group
+
+        def send(self):
+            value = Counted()
+            if "topic" in how:
+                zray.topic(tmp_path.name).publish("", value)
+                zray.topic(tmp_path.name).flush(None if how == "topic" else 0)
+            else:
+                target = self.group.all if how == "group" else self.group[0]
+                zray.get(target.take.remote(value))
+            with open(tmp_path / "counts", "a") as file:
+                print(value.count, file=file)
+
+        def ping(self):
+            pass
+
+    group = zray.ActorGroup(Receiver, size=1)
+    zray.topic(tmp_path.name).subscribe(group[0].take)
+    sender = Sender.remote(group)
+    zray.get(sender.send.remote(), timeout=20)
+    zray.kill(sender, no_restart=False)
+    zray.get(sender.ping.remote(), timeout=20)
+    (tmp_path / "replayed").touch()
+    first, replayed = (tmp_path / "counts").read_text().split()
+    assert first == replayed

@@ -133,9 +133,20 @@ class Recorder(Protocol):
         """Return the plain data that `read` learns from other processes."""
 
     def call(
-        self, route: ActorRoute, method: MethodField, submit: Callable[[], int], values: Any = ()
+        self,
+        route: ActorRoute,
+        method: MethodField,
+        submit: Callable[[], int],
+        values: tuple[tuple[Any, ...], dict[str, Any]],
+        *,
+        is_message: bool = False,
     ) -> Any:
-        """Call an actor. `submit` returns the number of the call's only result."""
+        """Call an actor. `submit` returns the number of the call's only result.
+
+        Args:
+            values: the positional and the keyword arguments.
+            is_message: whether the call delivers a message of a topic.
+        """
         ...
 
 

@@ -275,7 +275,8 @@ class Publisher(Library):
     ) -> None:
         method, recorder = subscription.method, self._runtime.hooks.recorder
         if recorder is not None and method._is_recorded():
-            result = recorder.call(subscription.route, method._name, partial(_submit, method, args))
+            route, submit = subscription.route, partial(_submit, method, args)
+            result = recorder.call(route, method._name, submit, (args, {}), is_message=True)
             number = result.key
         else:
             number = _submit(method, args)

@@ -31,6 +31,7 @@ from threading import get_ident
 from typing import Any
 from zlib import crc32
 
+from zray.client.arguments import Arguments
 from zray.errors import SerializationError
 from zray.journal import journal_reader
 from zray.journal.journal_reader import JournaledCall
@@ -38,8 +39,10 @@ from zray.protocol import outcome
 from zray.protocol.ids import OBJECT_ID_BYTES, ObjectId
 from zray.protocol.method_names import MethodField, name_of
 from zray.protocol.packing import packb
+from zray.protocol.specs import FINGERPRINTS, checksums_in_use
 from zray.refs import ObjectRef, restore
 from zray.serialization import blob
+from zray.serialization.content_hash import ContentHasher
 from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute
 
@@ -225,7 +228,13 @@ class InteractionLog:
         return result
 
     def call(
-        self, route: ActorRoute, method: MethodField, submit: Callable[[], int], values: Any = ()
+        self,
+        route: ActorRoute,
+        method: MethodField,
+        submit: Callable[[], int],
+        values: tuple[tuple[Any, ...], dict[str, Any]],
+        *,
+        is_message: bool = False,
     ) -> Ref:
         if self._outgoing.call_form is not None:
             method, _leading = self._outgoing.call_form(method)
@@ -233,6 +242,8 @@ class InteractionLog:
         earlier, earlier_id = self._earlier[label], None
         if self._pins.is_replaying and earlier:
             earlier_id = earlier.popleft()[:OBJECT_ID_BYTES]
+            if is_message and route.is_journaled:  # Other messages get no fingerprint.
+                self._repeat_fingerprint(*values)
         if earlier_id is None:
             number = self._inside(submit, is_pickling=True)
         elif route.is_journaled and earlier_id not in self.answered:
@@ -240,7 +251,10 @@ class InteractionLog:
         else:
             if route.is_journaled:
                 self._outgoing.skip(submit)
-            self._run_reducers(values)
+            if not is_message:  # A topic pickles its message itself, and so does a group.
+                if _encoded_in(*values) is None:
+                    self._run_reducers(values)
+                self._repeat_fingerprint(*values)
             return restore(earlier_id)
         ref: Ref = ObjectRef(self._runtime, number)
         position = self._outgoing.last_position if route.is_journaled else 0
@@ -297,12 +311,23 @@ class InteractionLog:
         with contextlib.suppress(SerializationError):
             self._inside(partial(blob.encode, value))
 
+    def _repeat_fingerprint(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Hash the arguments of a call as its first run has done, which runs reducers too."""
+        if checksums_in_use() == FINGERPRINTS:
+            encoded, hasher = _encoded_in(args, kwargs), ContentHasher(lambda _handle: None)
+            self._inside(partial(hasher.hash, (args, kwargs) if encoded is None else encoded.plain))
+
     def _record(self, label: str, result: Any) -> None:
         if not self._pins.is_replaying:
             log = self._log
             data = packb((log.commits.running, label, result))
             log.nbytes += len(data)
             log.journal.append(journal_reader.INTERACTION, data)
+
+
+def _encoded_in(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+    first = next(iter(args or kwargs.values()), None)
+    return first if isinstance(first, Arguments) else None
 
 
 def _take_marked(records: deque[bytes], mark: bytes) -> ObjectId | None:
