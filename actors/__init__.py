@@ -22,6 +22,7 @@ Files:
     stream_items.py       keeps the items of a generator for a repeat of its call
     result_batcher.py     coalesces results, progress reports and generator items
     reply_cache.py        keeps the replies that a broken peer link may lose
+    provisional_reports.py  gives the node the reports of errors that may still be handled
     early_ready.py        answers __ray_ready__ while a resuming actor finishes old calls
     load_failures.py      explains why this node cannot load a task or an actor
 

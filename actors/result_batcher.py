@@ -31,6 +31,7 @@ from zray.session.outbox import RPC_STREAM, QueuedMessage
 
 from .actor_call import ReadReply
 from .kept_calls import ANSWERED, KeptCallers
+from .provisional_reports import ProvisionalReports
 from .reply_cache import ReplyCache
 from .work_queue import TaskRange
 
@@ -88,7 +89,13 @@ class ResultBatcher:
         self._remote_calls = self.reply_cache.running
         self.kept_callers = KeptCallers(runtime)
         self._keepers = self.kept_callers.keepers
-        self._send_first = (*runtime.sender.unsent, runtime.rpc.queue.prefetches, self._keepers)
+        self.provisional_reports = ProvisionalReports(runtime)
+        self._send_first = (
+            *runtime.sender.unsent,
+            runtime.rpc.queue.prefetches,
+            self._keepers,
+            self.provisional_reports.held,
+        )
         """If any of these is not empty, a reply is not the only thing to send."""
         self._credit: dict[tuple[bytes, int], int] = {}
         """The number of consumed items of each generator, or -1 if its consumer has gone."""
@@ -184,6 +191,12 @@ class ResultBatcher:
 
         The move is atomic, so an asynchronous exception neither loses nor repeats a result.
         """
+        self._move_results()
+        # The check comes last, so it covers every moved result. RPCs still leave before messages.
+        if self.provisional_reports.held:
+            self.provisional_reports.retract_invalid()
+
+    def _move_results(self) -> None:
         unsent, outbox = self.unsent, self.runtime.session.outbox
         if not unsent:
             return

@@ -626,7 +626,8 @@ class ActorExecutor:
 
     def watch_tasks(self, loop: asyncio.AbstractEventLoop) -> None:
         """Report the failed background tasks of a loop, and apply the restart policy to them."""
-        watcher = BackgroundErrors(loop, self._report_task, self._crash_for_task)
+        provisional = self.context.outbound.provisional_reports
+        watcher = BackgroundErrors(loop, self._report_task, self._crash_for_task, provisional)
         self._task_watchers[id(watcher)] = watcher
 
     def _instance_of(self, failure: TaskFailure) -> Instance | None:
@@ -638,7 +639,7 @@ class ActorExecutor:
         return instances[0] if len(instances) == 1 and not instances[0].ended else None
 
     def _report_task(self, failure: TaskFailure) -> None:
-        self.context.report_failure(f"background task {failure.name}", failure.error)
+        self.context.report_failure(failure.label, failure.error)
 
     def _crash_for_task(self, failure: TaskFailure) -> None:
         instance = self._instance_of(failure)
@@ -647,7 +648,7 @@ class ActorExecutor:
         if (error := next(filter(instance.is_crash, failure.leaves), None)) is None:
             return
         if self.shard is None:
-            label = f"background task {failure.name}"
+            label = failure.label
             result = outcome.error(encode_exception(error, where=label, pid=os.getpid()))
             instance.crashes.crash(instance, label, error, result)
         elif failure.info is not None and failure.info.key is not None:

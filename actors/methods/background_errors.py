@@ -3,7 +3,8 @@
 asyncio logs such an exception only when the task is collected, and an actor keeps its tasks in
 attributes. A failed task counts as *abandoned* once it is collected, or once a grace period has
 passed and no running code can await it. Only then may it crash the actor. An exception that running
-code could await, but does not, is merely reported, and late.
+code could await, but does not, is merely reported, and late. Until then the node holds a
+provisional report, in case the worker or its job ends first.
 """
 
 from __future__ import annotations
@@ -23,10 +24,11 @@ from zray.client.task_context import ExecutionInfo
 from zray.session.routes import sending_key
 
 from .. import current_task
+from ..provisional_reports import ProvisionalReports
 from .background_work import Origin, origins
 from .references import coroutines_of, package_of, usable_by
 
-_CHECK_S = 0.1
+_CHECK_S = 0.05
 _GRACE_S = 2.0
 """The time in which a later call may begin to await a failed task."""
 _REPORT_AFTER_S = 30.0
@@ -42,6 +44,10 @@ class TaskFailure(NamedTuple):
     """The actor whose code has created the task, if that is known."""
     name: str
     error: BaseException
+
+    @property
+    def label(self) -> str:
+        return f"background task {self.name}"
 
     @property
     def leaves(self) -> list[BaseException]:
@@ -65,6 +71,24 @@ class _Failed:
         self.failure = TaskFailure(info, origin.name, error)
         self.traceback = self.raised.__traceback__
         self.is_collected = self.is_reported = False
+        self.holder: weakref.ref[Any] | None = None
+        """The task, or the gather() that has taken its exception. None until that is known."""
+        self.is_awaited = self.has_provisional_report = False
+
+    def needs_report(self) -> bool:
+        """Return whether the exception would be lost if the worker ended now (any thread)."""
+        holder = (self.holder or self.future)()
+        is_unretrieved = self.is_collected or getattr(holder, "_log_traceback", False)
+        return is_unretrieved and not (self.is_reported or self.is_awaited)
+
+    def find_holder(self, gathers: dict[object, Any]) -> Any:
+        """Set `holder`, and return the outermost future that the task's end has reached."""
+        future, self.holder = self.future(), self.future
+        while future is not None and future.done() and future in gathers:
+            future = gathers[future]
+            if future._exception is self.raised:
+                self.holder = weakref.ref(future)
+        return future
 
     @property
     def is_handled(self) -> bool:
@@ -109,14 +133,16 @@ class BackgroundErrors:
         loop: asyncio.AbstractEventLoop,
         report: Callable[[TaskFailure], None],
         on_abandoned: Callable[[TaskFailure], None],
+        provisional: ProvisionalReports,
     ) -> None:
         self._loop = loop
         self._report = report
         self._on_abandoned = on_abandoned
+        self._provisional = provisional
         self._failed: dict[int, _Failed] = {}
         """By the id of the exception. An entry ends with its task."""
         self._is_checking = False
-        self._search_at = 0.0
+        self._search_at = self._gather_search_at = 0.0
         self._create_task = loop.create_task
         # A task factory would be replaced by the one that the user's code sets.
         cast("Any", loop).create_task = self._create_watched  # vars() would slow the whole loop.
@@ -160,16 +186,38 @@ class BackgroundErrors:
             began = time.thread_time()
             self._search_waiters(due, now)
             self._search_at = now + (time.thread_time() - began) * _SEARCH_OVERHEAD_RATIO
+        self._report_provisionally(now)
+
+    def _report_provisionally(self, now: float) -> None:
+        # A running creator usually awaits its task, so that case waits for the search for waiters.
+        new = [
+            each
+            for each in self._failed.values()
+            if not each.has_provisional_report and (each.holder or not each.has_running_creator)
+        ]
+        retrieved = [each for each in new if each.holder is None and not each.needs_report()]
+        if retrieved and now >= self._gather_search_at:
+            began, gathers = time.thread_time(), _gathers_by_child()
+            self._gather_search_at = now + (time.thread_time() - began) * _SEARCH_OVERHEAD_RATIO
+            for failed in retrieved:
+                failed.find_holder(gathers)
+        for failed in filter(_Failed.needs_report, new):
+            failure = failed.failure
+            if not self._provisional.add(failure.label, failure.error, failed.needs_report):
+                break
+            failed.has_provisional_report = True
+        self._provisional.flush()
 
     def _search_waiters(self, due: list[_Failed], now: float) -> None:
         running = [each for task in asyncio.all_tasks(self._loop) for each in coroutines_of(task)]
         awaited = usable_by(each for each in running if package_of(each[1]) == "asyncio")
         usable, gathers = usable_by(running), _gathers_by_child()
         for failed in due:
-            future = failed.future()
-            while future is not None and future.done() and future in gathers:
-                future = gathers[future]
-            if future is None or not future.done() or id(future) in awaited:
+            if (future := failed.find_holder(gathers)) is None:
+                continue
+            failed.is_awaited = not future.done() or id(future) in awaited
+            if failed.is_awaited:
+                failed.has_provisional_report = False  # The check's flush retracts the report.
                 continue
             if not future._log_traceback or future._exception is not failed.raised:
                 self._close(failed, is_abandoned=False)

@@ -8,7 +8,6 @@ import signal
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -29,6 +28,7 @@ from zray.store.started_calls import StartedCallsWriter
 
 from ..execution_context import RESULT_DELAY_S, ExecutionContext
 from ..load_failures import LOAD_ERRORS
+from ..provisional_reports import format_failure
 from ..runtime_env.accelerators import Devices
 from ..runtime_env.activation import ActiveRuntimeEnv
 from ..runtime_env.thread_limits import ThreadLimits
@@ -118,8 +118,7 @@ class WorkerProcess(ExecutionContext):
     def report_failure(self, label: str, error: BaseException) -> None:
         """Print the traceback to stderr, which is forwarded to the driver."""
         self.events.record_error(error, label)
-        print(f"zray: unhandled error in {label}:", file=sys.stderr)
-        traceback.print_exception(error)
+        print(format_failure(label, error), end="", file=sys.stderr)
 
     # -- code ------------------------------------------------------------------------------------
 

@@ -64,6 +64,7 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
         if not skips_cleanup:
             node.store.retain_mapped(process_id)
     worker = node.workers.forget(process_id)
+    node.log_forwarder.publish_reports(process_id)
     worker_state = node.scheduler.workers.get(process_id)
     reason = _describe_death(reason, process, worker, worker_state)
     node.processes.leave(process_id)

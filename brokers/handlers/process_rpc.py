@@ -339,6 +339,12 @@ def _awaits_readers(node: Node, process: Process, rpc: messages.AwaitsReaders) -
     node.scheduler.awaits_readers(process.process_id, is_waiting=rpc.is_waiting)
 
 
+@_handles(messages.ProvisionalReport)
+def _provisional_report(node: Node, process: Process, rpc: messages.ProvisionalReport) -> None:
+    if (worker := node.workers.by_process.get(process.process_id)) is not None:
+        node.log_forwarder.on_provisional_report(worker, rpc)
+
+
 @_handles(messages.Unblocked)
 def _unblocked(node: Node, process: Process, _rpc: messages.Unblocked) -> None:
     node.scheduler.unblocked(process.process_id)

@@ -3,6 +3,8 @@
 Lines are collected during an event loop iteration and sent at its end, to a local driver or to the
 driver's node. A long-running node also writes them to its log. The backlog of each driver is
 bounded: a driver that does not read loses lines, and is told how many.
+
+The node also holds the provisional reports of its workers (actors/provisional_reports.py).
 """
 
 from __future__ import annotations
@@ -10,7 +12,8 @@ from __future__ import annotations
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
 from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
@@ -85,6 +88,13 @@ def _fold_key(line: Line) -> tuple[str, bool, str]:
     return label.rpartition(" ")[0], is_stderr, text
 
 
+class _HeldReports(NamedTuple):
+    """The provisional reports of one worker, by number."""
+
+    worker: WorkerProcess
+    texts: dict[int, str]
+
+
 class LogForwarder:
     """Routes the output of one node's workers.
 
@@ -114,10 +124,11 @@ class LogForwarder:
         """The last lines of the workers that have printed most recently, dead ones included."""
         self._repeated: dict[str, RepeatedLines] = {}
         """By job, for the jobs whose driver is on this node."""
+        self._reports: dict[ProcessId, _HeldReports] = {}
 
     def join(self, cluster: Cluster) -> None:
         cluster.members.on(peer_messages.Output, self._on_output)
-        self._remote = RemoteOutput(cluster)
+        self._remote = RemoteOutput(cluster, partial(self._end_job, loop=cluster.node.loop))
 
     def _on_output(self, peer: NodeId, message: peer_messages.Output) -> None:
         if self._remote is not None:
@@ -148,6 +159,33 @@ class LogForwarder:
             knobs.reached("_RECENT_WORKERS_MAX")
             self._recent.popitem(last=False)
 
+    def on_provisional_report(self, worker: WorkerProcess, rpc: messages.ProvisionalReport) -> None:
+        """Hold a report, or retract it."""
+        texts = self._reports.setdefault(worker.process, _HeldReports(worker, {})).texts
+        if not rpc.text:
+            texts.pop(rpc.number, None)
+            return
+        texts[rpc.number], job = rpc.text, self.job_of(worker.process)
+        if job and self._remote is not None and node_of(bytes.fromhex(job)) != self._node:
+            self._remote.keep_alive(job, lambda: bool(self._workers_with_reports(job)))
+
+    def _workers_with_reports(self, job: str) -> list[ProcessId]:
+        workers = (each for each, held in self._reports.items() if held.texts)
+        return [each for each in workers if self.job_of(each) == job]
+
+    def publish_reports(self, worker: ProcessId) -> None:
+        """Treat the provisional reports of a worker as its output."""
+        if (held := self._reports.pop(worker, None)) is not None and held.texts:
+            self.add(held.worker, True, "".join(held.texts.values()).splitlines())
+
+    async def _end_job(self, job: str, loop: Loop) -> None:
+        """Publish a job's provisional reports, and send its collected lines."""
+        if self._workers_with_reports(job):
+            await loop.sleep(POLL_S)  # The loop reads the retractions that are in its sockets.
+            for worker in self._workers_with_reports(job):
+                self.publish_reports(worker)
+        self.flush()
+
     def warn(self, job: str, text: str) -> None:
         """Show a message of the node to a job's driver, or to all local drivers for ""."""
         self.unsent.setdefault(job, []).extend(("node", True, line) for line in text.splitlines())
@@ -169,6 +207,8 @@ class LogForwarder:
                 self.show(job, lines)
 
     def close(self) -> None:
+        for worker in [*self._reports]:
+            self.publish_reports(worker)
         self.flush()
         if self._remote is not None:
             self._remote.close()
@@ -176,7 +216,7 @@ class LogForwarder:
     async def finish(self, driver: Process, loop: Loop) -> bool:
         """Send an exiting driver the rest of its job's output, and return the reply to GOODBYE."""
         job = driver.process_id.hex()
-        self.flush()
+        await self._end_job(job, loop)
         if self._remote is not None and driver.details.get("log", True):
             for node in await self._remote.fetch_rest(job):
                 note = f"node {node.hex()[:8]} does not answer, so lines may be missing"

@@ -6,7 +6,8 @@ and waits for it under an idle timeout.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -34,9 +35,15 @@ _RECENT_S = 4.0
 
 
 class RemoteOutput:
-    """Both ends of the flow control of printed lines, on one node."""
+    """Both ends of the flow control of printed lines, on one node.
 
-    def __init__(self, cluster: Cluster) -> None:
+    Args:
+        end_job: queues the last lines of a job whose driver exits on another node.
+    """
+
+    def __init__(self, cluster: Cluster, end_job: Callable[[str], Awaitable[None]]) -> None:
+        self._end_job = end_job
+        self._kept_alive: set[str] = set()
         self._members, self._loop = cluster.members, cluster.node.loop
         self._windows: dict[str, OutputWindow] = {}
         """By job, while any of its lines is unacknowledged."""
@@ -59,6 +66,21 @@ class RemoteOutput:
         self._transmit(job, window.take(self._loop.now))
         if is_new:
             self._loop.spawn(self._await_acks(node, job, window))
+
+    def keep_alive(self, job: str, has_lines: Callable[[], bool]) -> None:
+        """Probe the driver's node while this one holds lines back, so that it asks for them."""
+        node = node_of(bytes.fromhex(job))
+
+        async def probe() -> None:
+            while has_lines():
+                with suppress(ClusterError):  # The next probe may find a new link.
+                    await self._members.request(node, OutputProbe(), OutputAck)
+                await self._loop.sleep(SWEEP_S)
+            self._kept_alive.remove(job)
+
+        if job not in self._kept_alive:
+            self._kept_alive.add(job)
+            self._loop.spawn(probe())
 
     def close(self) -> None:
         """Send the last lines of a stopping node, and the count of the others."""
@@ -87,6 +109,7 @@ class RemoteOutput:
 
     async def _on_flush(self, _peer: NodeId, message: FlushOutput) -> OutputAck:
         """Send the lines that are queued now. Later ones get one window, as they may never end."""
+        await self._end_job(message.job)
         if (window := self._windows.get(message.job)) is not None:
             window.begin_flush()
             while window.is_flushing:

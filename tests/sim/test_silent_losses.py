@@ -68,6 +68,6 @@ def test_an_exiting_driver_hears_of_a_link_that_ends_before_its_last_lines():
     cluster.node.loop.configure_mock(now=0.0, spawn=asyncio.ensure_future, sleep=asyncio.sleep)
     cluster.members.__contains__.return_value = True
     cluster.members.request.side_effect = zray.errors.ClusterError("the link has ended")
-    output = RemoteOutput(cluster)
+    output = RemoteOutput(cluster, MagicMock())
     asyncio.run(output._on_probe(b"node", None))
     assert asyncio.run(output.fetch_rest("00")) == [b"node"]

@@ -678,6 +678,15 @@ class AwaitsReaders(Rpc, tag=221):
     is_waiting: bool
 
 
+class ProvisionalReport(Rpc, tag=206):
+    """The node prints this text when the worker or its job ends. An empty text retracts it."""
+
+    sender = "worker"
+    since = 6
+    number: Count
+    text: str
+
+
 class Unblocked(Rpc, tag=45):
     """The task is running again."""
 

@@ -3,20 +3,32 @@
 import asyncio
 import contextlib
 import time
+from unittest.mock import MagicMock
 
 import pytest
 
 from zray.actors.methods import background_errors
+from zray.actors.provisional_reports import ProvisionalReports
+from zray.protocol import version
+
+
+@pytest.fixture
+def provisional(monkeypatch):
+    monkeypatch.setattr(version, "in_use", lambda: 6)
+    reports = ProvisionalReports(runtime := MagicMock())
+    runtime.sender.flush = reports.retract_invalid
+    return reports
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])
-def watched(request, monkeypatch):
+def watched(request, monkeypatch, provisional):
     """Yield a runner, and the exceptions that its loop has reported and abandoned."""
     for name in ("_GRACE_S", "_SEARCH_OVERHEAD_RATIO", "_CHECK_S"):
         monkeypatch.setattr(background_errors, name, 0.01, raising=False)
     reported, abandoned = [], []
     with asyncio.Runner(loop_factory=pytest.importorskip(request.param).new_event_loop) as runner:
-        background_errors.BackgroundErrors(runner.get_loop(), reported.append, abandoned.append)
+        loop = runner.get_loop()
+        background_errors.BackgroundErrors(loop, reported.append, abandoned.append, provisional)
         yield runner, reported, abandoned
 
 
@@ -84,6 +96,22 @@ def test_an_exception_that_its_creator_ignores_is_only_reported(watched, monkeyp
     runner.run(supervise())
     runner.run(until(lambda: abandoned))
     assert len(reported) == 1
+
+
+@pytest.mark.reaches("actors.provisional_reports._REPORTS_MAX")
+def test_a_provisional_report_waits_for_room_and_ends_with_the_final_one(
+    watched, provisional, monkeypatch
+):
+    runner, reported, _abandoned = watched
+    monkeypatch.setattr(background_errors, "_GRACE_S", 999)
+    tasks = [runner.get_loop().create_task(fail()) for _ in range(101)]
+    runner.run(until(lambda: len(provisional.held) == 100))
+    for each in tasks[:100]:
+        each.exception()
+    runner.run(until(lambda: len(provisional.held) == 1))
+    monkeypatch.setattr(background_errors, "_GRACE_S", 0)
+    runner.run(until(lambda: reported))
+    assert (len(reported), provisional.held) == (1, {})
 
 
 @pytest.mark.slow
