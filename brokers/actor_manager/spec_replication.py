@@ -63,6 +63,8 @@ class SpecReplication:
         """This node's successor, or b"" if it has none or none is known."""
         self.replicated: set[ActorId] = set()
         """The actors that the successor has a replica of."""
+        self._former: tuple[NodeId, set[ActorId]] = b"", set()
+        """The last successor and its actors, until the GCS has confirmed the next one."""
         self.replicas: dict[NodeId, dict[ActorId, Replica]] = {}
         """The replicas of other nodes' actors, by owner node."""
         self._journals: dict[NodeId, set[ActorId]] = {}
@@ -73,10 +75,19 @@ class SpecReplication:
 
     def set_successor(self, successor: NodeId, actors: Iterable[Actor]) -> None:
         """Set the successor, or reset it after a lost link, and send it all actors again."""
-        self.successor = successor
-        self.replicated.clear()
+        if self.successor:
+            self._former = self.successor, self.replicated
+        self.successor, self.replicated = successor, set()
+        former, stale = self._former
         for actor in actors:
             self.actor_changed(actor)
+            if successor and actor.journal_node == former:
+                stale.discard(actor.actor)  # FORGET_ACTOR could delete the primary copy.
+        if successor:
+            # That node may become the successor again, and must not use stale replicas then.
+            self._former = b"", set()
+            for actor_id in sorted(stale - self.replicated if former == successor else stale):
+                self.outbox.send(former, peer_messages.ForgetActor(actor_id))
 
     def actor_changed(self, actor: Actor) -> None:
         """Replicate an actor whose incarnation, worker or remaining restarts have changed."""

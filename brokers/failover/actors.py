@@ -10,16 +10,19 @@ actors that it does not know.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.roles import Role
 
+from ..actor_manager.manager import Actor
 from ..actor_manager.spec_replication import SpecReplication
 from ..processes.jobs import JOB_VARIABLE, is_actor_id
 from ..processes.loop import SWEEP_S
 from .actor_adoption import WorkerFailover
+from .journal_locations import JournalLocations
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -43,6 +46,9 @@ class ActorFailover:
             self._pid_of,
             self._node.loop.boot_clock,
         )
+        self._locations = JournalLocations(self._node.node_id)
+        self._probed: tuple[NodeId, int] | None = None
+        """The successor and the version of the last request for an acknowledgement."""
         self._jobs: set[str] = set()
         """The ended jobs of detached actors that were taken over. This node keeps their details in
         the GCS."""
@@ -60,8 +66,13 @@ class ActorFailover:
 
     def on_successor_changed(self, successor: NodeId) -> None:
         """Replicate the actors to the new successor that the GCS has confirmed (b"": none)."""
-        self.spec_replication.set_successor(successor, self._node.actor_manager.actors.values())
+        actors = self._node.actor_manager.actors.values()
+        self.spec_replication.set_successor(successor, actors)
+        for actor in actors:
+            self._record_location(actor)
+        self._probed = None
         self._send()
+        self._confirm_locations()
         self._cluster.journals.tick()
 
     def set_draining(self, *, draining: bool) -> None:
@@ -86,10 +97,45 @@ class ActorFailover:
         actor = self._node.actor_manager.actors.get(actor_id)
         if actor is None:
             self.spec_replication.actor_ended(actor_id)
+            self._locations.forget(actor_id)
         else:
             self.spec_replication.actor_changed(actor)
+            self._record_location(actor)
         if self.spec_replication.outbox:
             self._send()
+        self._confirm_locations()
+
+    def _record_location(self, actor: Actor) -> None:
+        if actor.spec.is_journaled and self.successor_of(actor.actor):
+            self._locations.track(actor)
+        self._locations.on_sent(actor)
+
+    def holds_output(self, actor_id: ActorId, retry: Callable[[], None]) -> bool:
+        """Return whether a failover could use a stale journal. If so, call `retry` later."""
+        actor = self._node.actor_manager.actors.get(actor_id)
+        if actor is None or self._locations.is_known(actor):
+            return False
+        self._locations.wait(actor_id, retry)
+        if self._locations.has_changed(actor):
+            self.on_actor_changed(actor_id)
+        return True
+
+    def _confirm_locations(self) -> None:
+        locations, successor = self._locations, self.spec_replication.successor
+        if locations.acknowledged == locations.version:
+            return
+        if not successor:
+            if self._cluster.gcs.successor_registration.is_known:
+                locations.on_acknowledged(locations.version)
+        elif self._probed != (successor, locations.version):
+            self._probed = successor, locations.version
+            self._node.loop.spawn(self._probe(*self._probed))
+
+    async def _probe(self, successor: NodeId, version: int) -> None:
+        if await self._members.confirm_delivery(successor):
+            self._locations.on_acknowledged(version)
+        else:
+            self._probed = None  # The next tick asks again.
 
     def would_survive(self, actor_id: ActorId) -> bool:
         """Return whether an actor would survive if this node ended now."""
@@ -140,7 +186,8 @@ class ActorFailover:
 
     def _send(self) -> None:
         for send in self.spec_replication.outbox.take():
-            self._node.sender.send(send.peer, send.message)
+            if send.peer in self._members:  # A new link starts without replicas.
+                self._node.sender.send(send.peer, send.message)
 
     # -- failovers on other nodes ----------------------------------------------------------------
 
@@ -166,6 +213,7 @@ class ActorFailover:
         """Handle FORGET_ACTOR: delete the spec and the journal replica of an ended actor."""
         spec = self.spec_replication.remove_replica(owner_node, message.actor)
         if spec is not None and spec.journal_node == owner_node:
+            self._cluster.journals.refuse_pending(message.actor, owner_node)
             self._node.revival.remove_journal(message.actor)
 
     def take_over(self, owner_node: NodeId) -> None:
@@ -243,6 +291,7 @@ class ActorFailover:
     def tick(self) -> None:
         """Run the periodic cleanup after failovers."""
         self.refresh_owners()
+        self._confirm_locations()
         self.worker_failover.tick()
         self._cluster.journal_copies.tick()
         membership = self._membership

@@ -42,7 +42,8 @@ class SuccessorRegistration:
         self._lineage_replica = lineage_replica
         self._on_changed = on_changed
         self._incarnation = 0
-        self._is_known = False
+        self.is_known = False
+        """Whether the GCS names exactly `successor`, even if that is empty."""
         self._is_in_flight = False
 
     def on_joined(self, incarnation: int) -> None:
@@ -53,7 +54,7 @@ class SuccessorRegistration:
         self.tick()
 
     def _set(self, successor: NodeId, *, is_known: bool) -> None:
-        self._is_known = is_known
+        self.is_known = is_known
         if successor != self.successor:
             self.successor = successor
             self._on_changed(successor)
@@ -63,7 +64,7 @@ class SuccessorRegistration:
         replica = self._lineage_replica()
         if not self._incarnation or self._is_in_flight:
             return
-        if self._is_known and replica == self.successor:
+        if self.is_known and replica == self.successor:
             return
         self._set(b"", is_known=False)
         self._is_in_flight = True

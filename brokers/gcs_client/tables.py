@@ -185,7 +185,19 @@ class GcsTables:
             self._registered[actor.actor] = self._record(
                 actor.actor, actor.class_id, job, actor.spec
             )
+            self._node.loop.spawn(self._end_if_dead(actor.actor))
             self._update(gcs_commands.ActorUpdate(actor.actor, {"node_id": self._node.node_id}))
+
+    async def _end_if_dead(self, actor: ActorId) -> None:
+        """End an actor that this node has taken over only because it has missed FORGET_ACTOR."""
+        try:
+            packed = await self.request(gcs_commands.ActorLookup(actor), timeout_s=math.inf)
+        except errors.ZrayError as error:
+            self._update_failed(error)
+            return
+        if packed is not None and ActorRecord.field_of(packed, "state") == "dead":
+            cause = "it had ended, or had no restart left, when its owner node died"
+            self._node.actor_manager.kill(actor, cause, no_restart=True, lost=True)
 
     async def end_unknown_actors(self, owner_node: NodeId) -> None:
         """End the actors of a dead owner node that this node does not know, to free their names."""

@@ -210,6 +210,9 @@ class Revival:
         self, actor: ActorId, nodes: Iterable[NodeId], release: Callable[[], None]
     ) -> None:
         """Call `release` once the catalog names these nodes as the holders of a journal."""
+        retry, cluster = partial(self.when_recorded, actor, nodes, release), self._node.cluster
+        if cluster is not None and cluster.actor_failover.holds_output(actor, retry):
+            return
         if actor not in self._sets:
             release()
             return
@@ -220,11 +223,17 @@ class Revival:
         """Return whether an actor may start now. Otherwise its Start command is repeated later.
 
         The replies of an actor without a replica do not pass through the node, so its directory is
-        recorded before it starts.
+        recorded, and the successor knows its node, before it starts.
         """
         if (cluster := self._node.cluster) is not None and cluster.journals.delays_start(actor):
             return False
-        if actor.spec.survives_node or actor.actor not in self._sets:
+        if actor.spec.survives_node:
+            return True
+        if cluster is not None and not actor.moves_from:
+            retry = partial(self._repeat_start, actor, actor.incarnation)
+            if cluster.actor_failover.holds_output(actor.actor, retry):
+                return False
+        if actor.actor not in self._sets:
             return True
         node, holder = self._node, self.present().get(actor.journal_node)
         if holder is None:
@@ -260,6 +269,10 @@ class Revival:
     def _start(self, actor: Actor, incarnation: int) -> None:
         if actor.incarnation == incarnation:
             actor.has_replica = False
+        self._repeat_start(actor, incarnation)
+
+    def _repeat_start(self, actor: Actor, incarnation: int) -> None:
+        if actor.incarnation == incarnation:
             self._node.actor_manager.commands.append(Start(actor.actor))
 
     # -- as a holder of copies -------------------------------------------------------------------

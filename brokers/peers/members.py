@@ -18,7 +18,15 @@ from zray.protocol import knobs
 from zray.protocol.codec import encode, kinds_of
 from zray.protocol.ids import NodeId
 from zray.protocol.link_packets import Lane
-from zray.protocol.peer_messages import NodeDetails, PeerMessage, Refused, Reply, Request
+from zray.protocol.peer_messages import (
+    FindHeld,
+    Held,
+    NodeDetails,
+    PeerMessage,
+    Refused,
+    Reply,
+    Request,
+)
 from zray.protocol.roles import Role
 
 from ..processes.requests import PendingRequests
@@ -182,6 +190,17 @@ class Members(dict[NodeId, Member]):
         if not isinstance(reply, reply_type):
             raise ClusterError("it has sent the wrong kind of reply")
         return reply
+
+    async def confirm_delivery(self, node: NodeId) -> bool:
+        """Return whether a full node has handled the earlier messages of its current link.
+
+        A lane is FIFO, so the reply to an empty request is a cumulative acknowledgement.
+        """
+        try:
+            await self.request(node, FindHeld(ids=[]), Held)  # Release 0.4 answers it too.
+        except ClusterError:
+            return False
+        return True
 
     def send_header(
         self, node: NodeId, header: bytes, payloads: tuple[Payload, ...], flush_by: float = 0.0
