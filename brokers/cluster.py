@@ -550,6 +550,7 @@ class Cluster:
                 peer, peer_messages.GcsLeader(*self.gcs_service.leader_tracker.fields)
             )
         self.remote_objects.node_joined(peer, details.bulk, member.key, role)
+        self.relays.node_joined(peer)
         if role is Role.NODE or self.role is not Role.NODE:
             self.actor_subscriptions.node_joined(peer)
         if role is Role.NODE:

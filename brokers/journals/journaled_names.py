@@ -262,6 +262,7 @@ class JournaledNames:
             is_token = record.spec.identity(record.actor) == actor and self._revival.is_away(record)
             if (record.actor == actor or is_token) and record.state != ENDED:
                 await catalog.update(key, record.actor, {"state": ENDED})
+                await self._revival.drop_subscription_changes(record)
                 return
 
     async def delete_state(self, namespace: str, name: str) -> None:

@@ -32,10 +32,12 @@ from zray.protocol.journal_records import (
     ENDED,
     LIVE,
     LOST,
+    SUBSCRIPTION_CHANGES,
     Holder,
     JournalRecord,
     Manifest,
     catalog_key_of,
+    change_queue_prefix,
 )
 from zray.protocol.packing import unpackb
 from zray.protocol.roles import Role
@@ -161,6 +163,7 @@ class Revival:
 
     async def _write_final(self, actor: ActorId, changes: dict[str, Any]) -> None:
         key = self._keys.pop(actor)
+        record = self.catalog.records.get(key)
         self._final_writes.add(actor)
         while actor in self._final_writes:
             try:
@@ -169,6 +172,19 @@ class Revival:
             except errors.ZrayError as error:
                 self._log_once(f"the end of actor {actor.hex()} is not recorded yet: {error}")
                 await self._node.loop.sleep(_RETRY_S)
+        if record is not None and record.actor == actor and changes["state"] == ENDED:
+            await self.drop_subscription_changes(record)
+
+    async def drop_subscription_changes(self, ended: JournalRecord) -> None:
+        """Delete the queue of an ended actor, unless a resume of its durable state will read it."""
+        if ended.is_durable or ended.spec.address is None:
+            return
+        tables, prefix = self._node.shared_tables, change_queue_prefix(ended.spec.address.identity)
+        try:
+            for key in await tables.kv("keys", [SUBSCRIPTION_CHANGES, prefix]):
+                await tables.kv("delete", [SUBSCRIPTION_CHANGES, key])
+        except errors.ZrayError as error:
+            self._log_once(f"the subscription changes of {ended.label} stay in the GCS: {error}")
 
     async def _write(self, actor: ActorId, changes: dict[str, Any]) -> None:
         try:

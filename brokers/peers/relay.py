@@ -45,6 +45,7 @@ _PAUSE_BYTES = knobs.waits(LINK_BACKLOG_BYTES_MAX // 2, tiny=16 << 10)
 _PARKED_POLL_S = 0.005
 _FINISHED = bytes((kind_of(messages.Finished),))
 _CALL, _REPLIES = kind_of(messages.Call), kind_of(messages.Replies)
+_CANCEL = kind_of(messages.CancelRequest)
 _REPORTS = Decoder([messages.Finished])
 RELAY = encode(peer_messages.Relay())
 """The header of every RELAY."""
@@ -80,6 +81,9 @@ class Relays:
         self._parking: set[tuple[ProcessId, NodeId]] = set()
         self._fan_in = FanIn()
         self._undelivered: dict[ProcessId, list[Payload]] = {}
+        self._cancels: dict[NodeId, dict[bytes, None]] = {}
+        """The envelopes of the CANCEL_REQUESTs that each node has not acknowledged, in order."""
+        node.loop.call_every(SWEEP_S, self._drop_orphaned_cancels)
         cluster.members.on(peer_messages.Relay, self._on_relay)
         node.loop.call_every(SWEEP_S, self._deliveries.retry)
 
@@ -175,6 +179,10 @@ class Relays:
                 if is_long and _REPLIES in map(relay.kind_of, sealed):
                     self._loop.spawn(self._park_callers(process.process_id, node))
             self._send_envelopes(node, sealed, flush_by)
+            if _CANCEL in map(relay.kind_of, sealed):
+                cancels = [bytes(each) for each in sealed if relay.kind_of(each) == _CANCEL]
+                self._cancels.setdefault(node, {}).update(dict.fromkeys(cancels))
+                self._loop.spawn(self._confirm_cancels(node, cancels))
 
     def _reply_due_at(self, process: Process, envelope: Payload) -> float:
         if relay.kind_of(envelope) != _REPLIES:
@@ -184,6 +192,27 @@ class Relays:
         )
         # The transfer of a long reply should overlap with the work of the other actors.
         return due_at if len(envelope) < LONG_BYTES else 0.0
+
+    # -- at-least-once delivery of cancels, whose senders get no reply ---------------------------
+
+    async def _confirm_cancels(self, node: NodeId, cancels: list[bytes]) -> None:
+        if (member := self._members.get(node)) is None:
+            return
+        if member.role is not Role.NODE or await self._members.confirm_delivery(node):
+            for each in cancels:
+                self._cancels.get(node, {}).pop(each, None)
+
+    def node_joined(self, node: NodeId) -> None:
+        """Resend the cancels that an earlier link may have lost."""
+        if cancels := [*self._cancels.get(node, ())]:
+            if self._cluster.losses[node]:  # The messages for a first link were buffered.
+                self._send_envelopes(node, cancels)
+            self._loop.spawn(self._confirm_cancels(node, cancels))
+
+    def _drop_orphaned_cancels(self) -> None:
+        for node in [*self._cancels]:
+            if node not in self._members and node not in self._cluster.membership.living:
+                del self._cancels[node]
 
     # -- backpressure ----------------------------------------------------------------------------
 

@@ -115,7 +115,8 @@ def test_the_successor_misses_the_deletion_of_a_state(cluster):
     head, owner_node, successor = start(cluster, SLOT)
     create(cluster, owner_node, survives="node", durable=True)
     with cluster.driver(head):
-        assert answered(log := zray.get_actor("log"), "deleted")
+        log = zray.get_actor("log")
+        assert answered(log, "deleted")
         cluster.partition(owner_node, successor, one_way=True)
         zray.kill(log, delete_state=True)
         cluster.kill(owner_node)

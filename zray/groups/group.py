@@ -201,8 +201,8 @@ class ActorGroup:
                 membership.forget()
         for member in members:
             kill(member, no_restart=no_restart, delete_state=delete_state)
-        if delete_state and no_restart and membership.member_spec is not None:
-            _delete_ended_members(membership, membership.member_spec, members)
+        if delete_state and no_restart and membership.member_fields:
+            _delete_ended_members(membership, DurableSpec(*membership.member_fields), members)
 
 
 def _delete_ended_members(

@@ -21,7 +21,7 @@ from zray.protocol.addresses import DURABLE, Address
 from zray.protocol.end_reasons import ANY_END
 from zray.protocol.limits import RELEASE_DELAY_S
 from zray.protocol.purposes import Purpose
-from zray.protocol.specs import GROUP_CLASS_PREFIX, DurableSpec
+from zray.protocol.specs import GROUP_CLASS_PREFIX
 from zray.refs import ObjectRef
 from zray.serialization import bindings, earlier_run
 from zray.session.routes import RESTARTING
@@ -83,8 +83,8 @@ class Membership:
         self.name, self.methods = name, methods
         self._is_durable = False
         """Whether the members are durable, which makes the name the address of the group."""
-        self.member_spec: DurableSpec | None = None
-        """The spec of any durable member, once this handle has had a view."""
+        self.member_fields: tuple[Any, ...] = ()
+        """The fields of the members' DurableSpec, with an empty name, or () if they have none."""
         self._attach(coordinator)
         self._is_stored = name is not None and (
             earlier_run.is_loading() or bool(bindings.load.kind)
@@ -100,13 +100,14 @@ class Membership:
         return (
             Membership,
             (self.coordinator, self.name, self.methods),
-            {"_is_durable": self._is_durable},
+            {"_is_durable": self._is_durable, "member_fields": self.member_fields},
         )
 
     def describe(self, member: ActorHandle) -> None:
         """Take the properties of the group from one of its members."""
-        self.methods, self.member_spec = tuple(member._specs), member._route.durable
-        self._is_durable = self.name is not None and member._route.durable is not None
+        self.methods, spec = tuple(member._specs), member._route.durable
+        self.member_fields = () if spec is None else tuple(spec._replace(name=""))
+        self._is_durable = self.name is not None and spec is not None
 
     def current_coordinator(self) -> ActorHandle:
         """Return the coordinator, after a lookup if that of a durable group has ended."""

@@ -19,6 +19,8 @@ RECORD_PREFIX = CATALOG_PREFIX + b"\0"
 CATALOG_ID_KEY = CATALOG_PREFIX + b"-catalog"
 """The key of the catalog's random id. A restored or recovered cluster has a new one."""
 TOMBSTONE_PREFIX = b"deleted-journal\0"
+SUBSCRIPTION_CHANGES = "zray-subscription-changes"
+"""The key-value namespace with the changes that actors have yet to store in their journals."""
 
 BACKUP_PART = "journal"
 """The kind of a backup's part that has [packed record, *the fields of a JournalPart]."""
@@ -41,6 +43,11 @@ def tombstone_key(key: bytes) -> bytes:
     All names share 65,536 such rows, as in a Bloom filter. Only a missing row proves anything.
     """
     return TOMBSTONE_PREFIX + key[-2:]
+
+
+def change_queue_prefix(identity: bytes) -> bytes:
+    """Return the start of an actor's keys in SUBSCRIPTION_CHANGES."""
+    return blake2b(packb([identity]), digest_size=12).digest()
 
 
 def catalog_key_of(spec: ActorSpec) -> bytes:

@@ -21,6 +21,7 @@ from zray.client import global_state
 from zray.groups.fan_out import Table, unmetered
 from zray.journal.journal_reader import SubscriptionChange
 from zray.protocol import addresses, version
+from zray.protocol.journal_records import SUBSCRIPTION_CHANGES, change_queue_prefix
 from zray.protocol.messages import TOPICS_NAMESPACE
 from zray.protocol.method_names import STORE_SUBSCRIPTIONS
 from zray.protocol.packing import packb, unpackb
@@ -33,7 +34,6 @@ from .subscriptions import Row, await_leases, digest, rows_of, stem_of
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
 
-_TABLE = "zray-subscription-changes"
 _SEQUENCE_BYTES = 8
 RESTORED = b"restored"
 """The end of the key of a row that a resume has written."""
@@ -90,7 +90,8 @@ class ChangeQueue:
     """The changes that one actor has not stored yet. Applying its tail again does no harm."""
 
     def __init__(self, runtime: CoreWorker, identity: bytes) -> None:
-        self._table, self._start = Table(runtime, _TABLE), digest(identity)
+        self._table = Table(runtime, SUBSCRIPTION_CHANGES)
+        self._start = change_queue_prefix(identity)
 
     def append(self, change: SubscriptionChange) -> None:
         last = max(self._table.keys(self._start), default=b"").removeprefix(self._start)
