@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
+from zray.host.node_directory import UNPACKED_FILES
 from zray.protocol import knobs
 from zray.protocol.limits import ENVIRONMENT_KEEP_S
 from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, parse_files_name
@@ -29,7 +30,7 @@ _REMOVED = ".gone"
 
 def cache_path(directory: str, name: str) -> str:
     """Return the path at which an archive is unpacked, given the node's directory."""
-    return os.path.join(directory, "files", parse_files_name(name)[0])
+    return os.path.join(directory, UNPACKED_FILES, parse_files_name(name)[0])
 
 
 def acquire(target: str, read: Callable[[], Iterable[Any]]) -> int:
@@ -122,7 +123,7 @@ class CacheEvictor:
     """Evicts unused directories some seconds after a worker that had one has died."""
 
     def __init__(self, directory: str) -> None:
-        self._cache = os.path.join(directory, "files")
+        self._cache = os.path.join(directory, UNPACKED_FILES)
         self._holders: set[int] = set()
         # A node that was killed may have left directories behind.
         self._due_s = time.monotonic() if os.path.isdir(self._cache) else None

@@ -135,7 +135,7 @@ def endpoint(place: Place) -> str:
 @pytest.fixture(scope="module")
 def guarded_endpoint(place: Place, endpoint: str) -> str:
     """Start a second gateway that requires keys, and return its endpoint."""
-    section = PAGE.read_text(encoding="utf-8").partition("\n## Keys\n")[2]
+    section = PAGE.read_text(encoding="utf-8").partition("\n## CURVE keys\n")[2]
     (_sh, commands), *_ = BLOCK.findall(section)
     return started(place, f"zray-node keygen\n{commands}", GUARDED_ENDPOINT)
 

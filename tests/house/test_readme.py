@@ -35,7 +35,7 @@ TESTED_SEPARATELY = {
     "scripts/demo": "tests/demo/test_cartpole.py",
     "scripts/test": "scripts/test",
     "pip install .": "tests/house/test_packaging.py",
-    "zray-node start --head": "tests/multinode/test_start_join.py",
+    "zray-node start --head --host 10.0.0.7": "tests/multinode/test_start_join.py",
     "zray-node start --join 10.0.0.7:6380": "tests/multinode/test_start_join.py",
 }
 MATCHES = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
+from functools import lru_cache
 from typing import Any
 
 from msgspec.structs import replace
@@ -11,12 +13,13 @@ from msgspec.structs import replace
 from zray import errors
 from zray.actor import remote_durable
 from zray.client.core_worker import CoreWorker
+from zray.host.node_directory import UNPACKED_FILES
 from zray.journal import durable_directory
 from zray.journal.durable_placement import ClusterDirectory
 from zray.journal.journal import DamagedJournalError, read_journal
 from zray.journal.journal_reader import SUBSCRIPTIONS, JournalContents, SubscriptionChange
 from zray.options.table import ActorOptions
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.specs import ActorSpec, DurableSpec, location_of
 from zray.refs import ObjectRef
 from zray.session.routes import ActorRoute
@@ -81,7 +84,19 @@ def _locate(
         elif connection.welcome.get("is_ephemeral"):
             remote_durable.check_lasts(directory, site, has_state=stored is not None)
         remote_durable.record_site(directory, spec, site, is_resumed=stored is not None)
+    copies = os.path.join(os.path.realpath(connection.directory), UNPACKED_FILES, "")
+    if os.path.realpath(site.path).startswith(copies):
+        _warn_of_temporary(directory)
     return stored or spec, node
+
+
+@lru_cache(maxsize=knobs.memoized(64))
+def _warn_of_temporary(directory: str) -> None:
+    logging.getLogger("zray").warning(
+        "zray: durable=%r is in a temporary copy of the working directory, so a retry or a later"
+        " job will not resume this state. Give an absolute path, or use durable=True",
+        directory,
+    )
 
 
 def check_same_place(

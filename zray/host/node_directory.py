@@ -28,6 +28,8 @@ _PROBE_TIMEOUT_S, _PROBE_PAUSE_S = 5.0, 0.001
 _TRACEBACK_LEN_MAX = knobs.counts(4000)
 """The end of a node's log that is searched for a traceback. A longer one loses its beginning."""
 
+UNPACKED_FILES = "files"
+"""The subdirectory for the temporary copies of uploaded directories."""
 BREAKPOINT_SUFFIX = ".breakpoint"
 """The suffix, after a worker's pid, of the socket at which breakpoint() waits for a debugger."""
 

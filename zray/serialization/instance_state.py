@@ -184,7 +184,7 @@ class StateCodec:
         Raises:
             SerializationError: a part of the state cannot be pickled.
         """
-        if transient is None or not transient.replaced:
+        if transient is None or not (transient.replaced or transient.shadowing):
             return self._encode(value, transient.substitutes if transient else {})
         can_save = partial(self._can_save, value)
         transient.update(value, can_save, has_failed=False)

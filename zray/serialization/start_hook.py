@@ -16,6 +16,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import cache
+from numbers import Number
 from types import CoroutineType, FunctionType, ModuleType
 from typing import Any
 
@@ -83,6 +84,9 @@ class Transient:
         self.substitutes: dict[str, Any] = {}
         """The value that the state has in place of each such attribute, or UNSET."""
         self.replaced: dict[str, _Replaced] = {}
+        self.shadowing: dict[str, Any] = {}
+        """The _summary() of each created attribute that hides a default of the class. The default
+        suggests that it is data, so its change is reported."""
 
     def update(self, value: Any, can_save: Callable[[Any], bool], *, has_failed: bool) -> None:
         """Find the resources before a state is encoded, and again if that has failed."""
@@ -98,6 +102,28 @@ class Transient:
             each.on_saved(getattr(value, name, None))
             if each.is_resource and not each.is_silent:
                 _warn(type(value).__name__, name)
+        for name, summary in self.shadowing.items():
+            if (
+                present := _summary(getattr(value, name, None))
+            ) is not summary and present != summary:
+                _warn_of_default(type(value).__name__, name)
+
+
+def _summary(value: Any) -> Any:
+    """Return a scalar itself, the length of a container, or None for a flag or any other object."""
+    if isinstance(value, _CONTAINERS):
+        return len(value)
+    return value if isinstance(value, Number | str | bytes) and type(value) is not bool else None
+
+
+@cache
+def _warn_of_default(cls: str, name: str) -> None:
+    _log.warning(
+        "zray: the change of %s.%s is not saved, because __zray_start__ has created that attribute"
+        " over a default of the class. Set it in __init__ or __setstate__, or confirm this with"
+        " `%s = [%r]` in the class",
+        *(cls, name, DECLARATION, name),
+    )
 
 
 @cache
@@ -166,6 +192,8 @@ def transient_since(before: dict[str, Any], value: Any) -> Transient:
             continue
         if earlier is UNSET or name in declared:
             transient.substitutes[name] = earlier
+            if name not in declared and _summary(getattr(type(value), name, None)) is not None:
+                transient.shadowing[name] = _summary(new)
         else:
             transient.replaced[name] = _Replaced(earlier, new)
     return transient

@@ -23,3 +23,25 @@ def test_the_files_of_a_job_go_with_its_record(place: Place) -> None:
     with AdminClient(str(place.node)) as client:
         JobTable(client.request).delete(deleted)
     wait_until(lambda: {each.name for each in (place.node / "jobs").iterdir()} == {kept, "mine"})
+
+
+DURABLE = """
+import sys, zray
+
+class Count:
+    def read(self): return 0
+
+for name, directory in enumerate(["data", "data", sys.argv[1]]):
+    options = zray.remote(Count).options(name=str(name), recovery="state", durable=directory)
+    zray.get(options.remote().read.remote())
+"""
+
+
+def test_a_job_warns_once_of_a_durable_directory_among_its_temporary_files(place: Place) -> None:
+    place.start()
+    folder = place.program(DURABLE, "main.py", "job").parent
+    job = place.run("run", "--detach", "--working-dir", str(folder), "main.py", f"{folder}/data")
+    assert place.run("wait", job.stdout.strip()).returncode == 0
+    log = place.run("logs", "--job", job.stdout.strip()).stdout
+    assert "durable='data' is in a temporary copy" in log
+    assert log.count("temporary copy") == 1

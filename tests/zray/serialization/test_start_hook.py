@@ -53,6 +53,26 @@ def test_a_saved_attribute_stays_saved(earlier, members, caplog):
     assert not caplog.text
 
 
+@pytest.mark.parametrize(
+    ("members", "later", "warns"),
+    [
+        ({"x": 0}, 30, True),
+        ({"x": ()}, [1], True),
+        ({"x": False}, True, False),
+        ({"x": None}, 30, False),
+        ({"x": 0, "__zray_transient__": ["x"]}, 30, False),
+    ],
+)
+def test_the_lost_change_of_a_class_default_is_reported(members, later, warns, caplog):
+    start_hook._warn_of_default.cache_clear()
+    value, saved = started(UNSET, lambda self: self.x, **members)
+    saved()
+    assert not caplog.text
+    value.x = later
+    assert saved() == members["x"]
+    assert ("Service.x is not saved" in caplog.text) == warns
+
+
 def test_an_object_that_refers_to_its_actor_is_saved():
     def assign(self):
         self.lock = threading.Lock()
