@@ -158,6 +158,48 @@ def test_a_sweep_gets_no_stale_cache_and_no_object_that_its_pickle_has_changed(p
     assert "'RATE', so a worker drops its changes to 'CACHE'" in warning
 
 
+CONFIGS = """
+import dataclasses
+
+@dataclasses.dataclass
+class Config:
+    scale: int
+
+def read(_item):
+    return CONFIG.scale
+
+def count(_item):
+    CONFIG.scale += 10
+    return CONFIG.scale
+
+def create(_item):
+    global LATE
+    LATE = CONFIG.scale
+
+def read_late(_item):
+    return LATE + 0 * CONFIG.scale
+
+zray.init(num_cpus=1)
+with OURS(1) as pool:
+    for function in read, count:
+        for scale in 1, 2, 3:
+            CONFIG = Config(scale)
+            print(*pool.map(function, range(2), chunksize=1), *pool.map(read, [0]))
+    list(pool.map(create, range(3), chunksize=1))
+    print(*pool.map(read_late, [0]))
+with OURS(1) as pool:
+    for LATE in 5, 6:
+        print(*pool.map(read_late, range(2), chunksize=1))
+"""
+
+
+@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+def test_the_methods_of_a_cached_class_keep_no_stale_global(place, kind):
+    out, err = place.launch(START + CONFIGS, kind, env=LOCAL).communicate(timeout=90)
+    counts = ["11 21 21", "12 22 22", "13 23 23"]
+    assert out.splitlines() == ["1 1 1", "2 2 2", "3 3 3", *counts, "23", "5 5", "6 6"], err
+
+
 TORCH = """
 import torch
 

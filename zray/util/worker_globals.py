@@ -19,7 +19,7 @@ import builtins
 import contextlib
 import sys
 from collections import ChainMap
-from collections.abc import Generator, Mapping
+from collections.abc import Container, Generator, Mapping
 from enum import Enum
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
@@ -49,14 +49,18 @@ class _Scope(NamedTuple):
     owner: str | type
     variables: Any
 
-    def update(self, values: Mapping[_Name, Any]) -> None:
-        """Assign those of the values that belong to this scope."""
+    def update(self, values: Mapping[_Name, Any], new: Container[_Name] = ()) -> None:
+        """Assign those of the values that belong to this scope, and add only the `new` globals.
+
+        The globals of a cached class arrive again with later calls. A variable that its code does
+        not use would stay there, and pass for the driver's present value.
+        """
         for (owner, name), value in values.items():
             if owner != self.owner or self.variables.get(name, self) is value:
                 continue
             if isinstance(owner, type):
                 type.__setattr__(owner, name, value)
-            else:
+            elif name in self.variables or (owner, name) in new:
                 self.variables[name] = value
 
 
@@ -237,10 +241,17 @@ class WorkerGlobals:
         for scope in (each for change in self._changes.values() for each in change.scopes):
             if id(scope.variables) not in scopes:
                 scopes[id(scope.variables)] = scope
-                scope.update(copy.values)
+                scope.update(copy.values, copy.with_refs)
         changed = {name: each.value for name, each in self._changes.items()}
+        final = {name for name, each in self._changes.items() if each.origin is None}
+        lent = [
+            (scope.variables, name)
+            for owner, name in (() if self._assigns_for_good else final)
+            for scope in copy.scopes
+            if type(owner) is str and owner == scope.owner and name not in scope.variables
+        ]
         for scope in scopes.values():
-            scope.update(changed)
+            scope.update(changed, final)
         before = [{**each.variables} for each in scopes.values()]
         try:
             yield copy.function
@@ -249,6 +260,8 @@ class WorkerGlobals:
                 for name, value in _own_variables(variables).items():
                     if earlier.get(name, self) is not value:
                         self._on_assigned((owner, name), value, copy)
+            for variables, name in lent:  # Other executors share this worker's cached classes.
+                variables.pop(name, None)
             if copy.has_refs:
                 self._release(copy)
 
