@@ -113,7 +113,7 @@ def _summary(value: Any) -> Any:
     """Return a scalar itself, the length of a container, or None for a flag or any other object."""
     if isinstance(value, _CONTAINERS):
         return len(value)
-    return value if isinstance(value, Number | str | bytes) and type(value) is not bool else None
+    return value if type(value) is not bool and isinstance(value, Number | str | bytes) else None
 
 
 @cache
