@@ -191,6 +191,15 @@ class _Copy:
             return False  # The driver may have changed such a value.
         return later.is_separate and (self.digest, self.digests) == (later.digest, later.digests)
 
+    def missing_globals(self, names: set[_Name]) -> list[tuple[Any, str]]:
+        """Return each namespace of this copy that lacks one of the names, with that name."""
+        return [
+            (scope.variables, name)
+            for owner, name in names
+            for scope in self.scopes
+            if type(owner) is str and owner == scope.owner and name not in scope.variables
+        ]
+
     def install(self) -> None:
         """Undo the arrival of later copies, which have the same class objects."""
         for scope in self.scopes:
@@ -244,12 +253,7 @@ class WorkerGlobals:
                 scope.update(copy.values, copy.with_refs)
         changed = {name: each.value for name, each in self._changes.items()}
         final = {name for name, each in self._changes.items() if each.origin is None}
-        lent = [
-            (scope.variables, name)
-            for owner, name in (() if self._assigns_for_good else final)
-            for scope in copy.scopes
-            if type(owner) is str and owner == scope.owner and name not in scope.variables
-        ]
+        lent = [] if self._assigns_for_good else copy.missing_globals(final)
         for scope in scopes.values():
             scope.update(changed, final)
         before = [{**each.variables} for each in scopes.values()]
