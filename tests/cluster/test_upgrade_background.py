@@ -295,14 +295,20 @@ class Cancelling(Shipping):
 
 def check_items_in_upgrades(actor, whole, cls):
     """`whole` is the actor itself, or the KeyedActors of a key."""
+
+    def accept(*items):
+        zray.get([*map(actor.accept.remote, items)])
+        # An item that is still in a list is part of the state, and the upgrade need not wait.
+        wait_until(lambda: not run(actor, lambda self: getattr(self, "backlog", None)))
+
     with printed() as output:
-        zray.get([actor.accept.remote(0.2) for _ in range(3)])
+        accept(0.2, 0.2, 0.2)
         zray.upgrade(whole, cls)
         assert run(actor, lambda self: self.done) == [0.2] * 3
         run(actor, lambda _self: print("upgrade is over", file=sys.stderr))
         wait_until(lambda: "upgrade is over" in output())
         assert "lost" not in output()
-        zray.get(actor.accept.remote(999))
+        accept(999)
         zray.upgrade(whole, cls, drain_timeout=0.2)
         wait_until(lambda: "lost" in output())
     zray.kill(whole)
