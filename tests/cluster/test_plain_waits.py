@@ -282,7 +282,7 @@ class Seeded(Key):
         random.seed(42)
 
 
-def test_a_repeat_continues_the_numbers_of_a_key_that_is_seeded_by_its_hook(make, tmp_path):
+def sender_that_dies_once(tmp_path):
     def send(_self, other):
         zray.get(other.add.remote(number := random.random()))
         if not (tmp_path / "died").exists():
@@ -290,19 +290,18 @@ def test_a_repeat_continues_the_numbers_of_a_key_that_is_seeded_by_its_hook(make
             os._exit(1)
         return number
 
+    return send
+
+
+def test_a_repeat_continues_the_numbers_of_a_key_that_is_seeded_by_its_hook(make, tmp_path):
+    send = sender_that_dies_once(tmp_path)
     key, oracle = make(Seeded)["a"], random.Random(42)
     calls = [key.run.remote(lambda _self: random.random()), key.run.remote(send, make()["b"])]
     assert get(calls) == [oracle.random(), oracle.random()]
 
 
 def test_a_repeat_draws_the_numbers_of_an_active_key_without_a_seed(make, tmp_path):
-    def send(_self, other):
-        zray.get(other.add.remote(number := random.random()))
-        if not (tmp_path / "died").exists():
-            (tmp_path / "died").touch()
-            os._exit(1)
-        return number
-
+    send = sender_that_dies_once(tmp_path)
     key, other = make()["a"], make()["b"]
     get(key.add.remote(None))
     assert [get(key.run.remote(send, other)), None] == get(other.add.remote(None))

@@ -268,7 +268,7 @@ class Coordinator:
         return named_handle(*self._name_of(index))
 
     def _warn_of_lost_members(self) -> None:
-        """Name the members that have ended with the coordinator's node, before they start anew."""
+        """Warn of the members that have ended with the coordinator's node and lost their state."""
         if self._spec.member_class._options.durable:
             return
         if lost := [index for index in range(self._size) if self._find(index) is None]:
