@@ -20,11 +20,11 @@ class Echo:
         return value
 
 
-def _median_us(step: Callable[[], object]) -> float:
-    """Repeat a step for a second and at least six times, and ignore the first half."""
+def _median_us(step: Callable[[], object], count: int = 6) -> float:
+    """Repeat a step for a second and at least `count` times, and ignore the first half."""
     step()
     times, end = list[float](), time.perf_counter() + 1.0
-    while (started := time.perf_counter()) < end or len(times) < 6:
+    while (started := time.perf_counter()) < end or len(times) < count:
         step()
         times.append(time.perf_counter() - started)
     return statistics.median(times[len(times) // 2 :]) * 1e6
@@ -40,11 +40,11 @@ def _one_node(ray: Any) -> dict[str, float]:
     def pipelined_us(target: Any) -> float:
         return _median_us(lambda: ray.get([target.remote(n) for n in range(BATCH)])) / BATCH
 
-    for _ in range(20):  # The first writes to a store fault its pages in.
-        ray.put(array)
+    # The first write to each page of a store faults. Ray still reaches new pages after 100 puts.
+    put_us = _median_us(lambda: ray.put(array), count=200)
     return {
         "`init()`, ms": init_s * 1e3,
-        "`put` of a 128 MiB array, ms": _median_us(lambda: ray.put(array)) / 1e3,
+        "`put` of a 128 MiB array, ms": put_us / 1e3,
         "a task and its result, µs": _median_us(lambda: ray.get(task.remote(0))),
         "one of 1,000 pipelined tasks, µs": pipelined_us(task),
         "an actor call and its reply, µs": _median_us(lambda: ray.get(call.echo.remote(0))),
