@@ -192,7 +192,7 @@ class Members(dict[NodeId, Member]):
         return reply
 
     async def confirm_delivery(self, node: NodeId) -> bool:
-        """Return whether a full node has handled the earlier messages of its current link.
+        """Return whether a member has handled the earlier messages of its current link.
 
         A lane is FIFO, so the reply to an empty request is a cumulative acknowledgement.
         """

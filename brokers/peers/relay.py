@@ -82,7 +82,8 @@ class Relays:
         self._fan_in = FanIn()
         self._undelivered: dict[ProcessId, list[Payload]] = {}
         self._cancels: dict[NodeId, dict[bytes, None]] = {}
-        """The envelopes of the CANCEL_REQUESTs that each node has not acknowledged, in order."""
+        """The envelopes of the CANCEL_REQUESTs that each node has not acknowledged, in order.
+        They name the tasks of that node, and go with its reply or its lease."""
         node.loop.call_every(SWEEP_S, self._drop_orphaned_cancels)
         cluster.members.on(peer_messages.Relay, self._on_relay)
         node.loop.call_every(SWEEP_S, self._deliveries.retry)
@@ -196,9 +197,7 @@ class Relays:
     # -- at-least-once delivery of cancels, whose senders get no reply ---------------------------
 
     async def _confirm_cancels(self, node: NodeId, cancels: list[bytes]) -> None:
-        if (member := self._members.get(node)) is None:
-            return
-        if member.role is not Role.NODE or await self._members.confirm_delivery(node):
+        if await self._members.confirm_delivery(node):
             for each in cancels:
                 self._cancels.get(node, {}).pop(each, None)
 

@@ -3,7 +3,7 @@
 import pytest
 
 import zray
-from tests.sim.programs import Log, await_note, near
+from tests.sim.programs import Log, await_note, near, note
 from tests.sim.scenario import scenario
 from tests.sim.test_silent_losses import poll
 from zray.topics.stored_subscriptions import ChangeQueue
@@ -43,6 +43,29 @@ def test_the_cancel_of_a_borrowed_ref_outlasts_its_link(cluster, is_linked):
         cluster.heal()
         cluster.sleep(5)
         assert zray.get(submitter.has_ended.remote())
+
+
+@scenario
+def test_the_cancel_of_a_remote_drivers_ref_outlasts_its_link(cluster):
+    def cancel_later(refs):
+        note("borrowed")
+        await_note("cut")
+        zray.cancel(refs[0])
+
+    head, away = cluster.start(2), cluster.start(2)
+    laptop = cluster.remote(head, away)
+    with cluster.driver(laptop):
+        ref = zray.remote(**near(head))(poll).remote()
+        await_note("started")
+        _canceller = zray.remote(max_retries=0, **near(away))(cancel_later).remote([ref])
+        await_note("borrowed")
+        cluster.partition(away, laptop)
+        note("cut")
+        cluster.sleep(0.5)
+        cluster.end_link(away, laptop)
+        cluster.end_link(laptop, away)
+        cluster.heal()
+        assert zray.wait([ref], timeout=20)[0]
 
 
 @scenario

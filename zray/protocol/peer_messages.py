@@ -592,6 +592,7 @@ class FindHeld(Request, tag=228, kw_only=True):
 class Held(Reply, tag=229, kw_only=True):
     """The reply to FIND_HELD: the ids that are alive, or whose calls the sender keeps."""
 
+    senders = _ALL
     ids: list[CallerId]
 
 
