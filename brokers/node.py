@@ -263,6 +263,7 @@ class Node:
         self.driver_exits = DriverExits(self.loop)
         self.workers = io.open_workers(
             on_lines=self.log_forwarder.add,
+            on_partial_line=self.log_forwarder.on_partial_line,
             on_forked=partial(preloading.worker_forked, self),
             on_preloaded=partial(preloading.imports_ended, self),
         )

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from zray.protocol import knobs, messages, peer_messages
+from zray.protocol import knobs, messages, peer_messages, version
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import OUTPUT_BACKLOG_BYTES_MAX
 from zray.protocol.log_lines import CONTROL_PREFIX, split
@@ -125,6 +125,8 @@ class LogForwarder:
         self._repeated: dict[str, RepeatedLines] = {}
         """By job, for the jobs whose driver is on this node."""
         self._reports: dict[ProcessId, _HeldReports] = {}
+        self._unfinished: dict[str, set[WorkerProcess]] = {}
+        """The workers that may have a partial line, for each job whose driver is elsewhere."""
 
     def join(self, cluster: Cluster) -> None:
         cluster.members.on(peer_messages.Output, self._on_output)
@@ -167,7 +169,20 @@ class LogForwarder:
             return
         texts[rpc.number], job = rpc.text, self.job_of(worker.process)
         if job and self._remote is not None and node_of(bytes.fromhex(job)) != self._node:
-            self._remote.keep_alive(job, lambda: bool(self._workers_with_reports(job)))
+            self._remote.keep_alive(job, partial(self._holds_output, job))
+
+    def on_partial_line(self, worker: WorkerProcess) -> None:
+        """Have the node of a worker's driver ask for a line that may never get its newline."""
+        job = self.job_of(worker.process)
+        is_remote = job and node_of(bytes.fromhex(job)) != self._node
+        if is_remote and self._remote and version.in_use() >= peer_messages.OutputProbe.since:
+            self._unfinished.setdefault(job, set()).add(worker)
+            self._remote.keep_alive(job, partial(self._holds_output, job))
+
+    def _holds_output(self, job: str) -> bool:
+        if workers := {each for each in self._unfinished.pop(job, ()) if each.has_partial_line}:
+            self._unfinished[job] = workers
+        return bool(workers or self._workers_with_reports(job))
 
     def _workers_with_reports(self, job: str) -> list[ProcessId]:
         workers = (each for each, held in self._reports.items() if held.texts)
@@ -179,11 +194,15 @@ class LogForwarder:
             self.add(held.worker, True, "".join(held.texts.values()).splitlines())
 
     async def _end_job(self, job: str, loop: Loop) -> None:
-        """Publish a job's provisional reports, and send its collected lines."""
+        """Publish a job's provisional reports, and send its collected and partial lines."""
         if self._workers_with_reports(job):
             await loop.sleep(POLL_S)  # The loop reads the retractions that are in its sockets.
             for worker in self._workers_with_reports(job):
                 self.publish_reports(worker)
+        for unfinished in self._unfinished.pop(job, ()):
+            for pipe, buffer in unfinished.buffers.items():
+                if lines := buffer.flush():
+                    self.add(unfinished, pipe == unfinished.pipes[1], lines)
         self.flush()
 
     def warn(self, job: str, text: str) -> None:

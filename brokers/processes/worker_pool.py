@@ -90,6 +90,10 @@ class WorkerProcess:
         self.last_line = ""
         """The last line on stderr. A worker that exits by itself usually explains why there."""
 
+    @property
+    def has_partial_line(self) -> bool:
+        return any(each.has_partial_line for each in self.buffers.values())
+
 
 class WorkerPool:
     """The zygote and the workers that it has forked.
@@ -99,6 +103,7 @@ class WorkerPool:
         watch: called with (descriptor, callback) to poll a descriptor for reading.
         unwatch: called with a descriptor that is about to be closed.
         on_lines: called with (worker, is_stderr, lines) for worker output.
+        on_partial_line: called with a worker whose output so far does not end with a newline.
         on_forked: called when a worker's pid is known. It may have waited for a template.
         on_preloaded: called with (job, warning) when the imports of a template have ended.
     """
@@ -111,6 +116,7 @@ class WorkerPool:
         watch: Callable[[int, Callable[[], None]], None],
         unwatch: Callable[[int], None],
         on_lines: Callable[[WorkerProcess, bool, list[str]], None],
+        on_partial_line: Callable[[WorkerProcess], None],
         on_forked: Callable[[WorkerProcess], None],
         on_preloaded: Callable[[str, str], None],
     ) -> None:
@@ -121,6 +127,7 @@ class WorkerPool:
         self.by_pid: dict[int, WorkerProcess] = {}
         self.ready = False
         self._on_lines, self._on_forked, self._on_preloaded = on_lines, on_forked, on_preloaded
+        self._on_partial_line = on_partial_line
         self._watch = watch
         self._unwatch = unwatch
         self._early_statuses: dict[int, int] = {}
@@ -274,6 +281,8 @@ class WorkerPool:
             self._close_pipe(worker, descriptor)
             return
         self._emit_lines(worker, descriptor, worker.buffers[descriptor].feed(data))
+        if worker.buffers[descriptor].has_partial_line:
+            self._on_partial_line(worker)
 
     def read_output(self) -> None:
         """Read what every worker has printed so far, partial lines included."""

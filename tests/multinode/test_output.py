@@ -58,3 +58,24 @@ def test_remote_output_is_shown_only_by_its_own_driver(two_nodes: Cluster) -> No
         assert f"task warns of {word}" in err
         assert f", node {far.node_id[:8]})" in out
         assert other not in out + err
+
+
+def test_the_driver_shows_a_remote_actors_last_line_without_its_newline(two_nodes: Cluster) -> None:
+    program = textwrap.dedent("""
+        import sys
+        import zray
+
+        @zray.remote(resources={"far": 1})
+        class Trainer:
+            def step(self, number):
+                print(number, end=" ")
+                print(".", end="", file=sys.stderr)
+
+        zray.init(sys.argv[1])
+        trainer = Trainer.remote()
+        zray.get([trainer.step.remote(number) for number in range(3)])
+    """)
+    command = [sys.executable, "-c", program, str(two_nodes.address)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=50, check=True)
+    assert done.stdout.endswith(") 0 1 2 \n")
+    assert ") ...\n" in done.stderr

@@ -42,6 +42,10 @@ class LineBuffer:
         self._partial = b""
         self._was_flushed = False
 
+    @property
+    def has_partial_line(self) -> bool:
+        return bool(self._partial)
+
     def feed(self, data: bytes) -> list[str]:
         """Return the lines that the data completes."""
         if self._was_flushed:  # The newline of a flushed line is not another, empty line.

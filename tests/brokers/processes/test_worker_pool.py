@@ -48,6 +48,7 @@ def test_a_kill_before_the_zygote_reports_the_pid_is_delivered_afterwards(is_for
         watch=readers.__setitem__,
         unwatch=readers.pop,
         on_lines=Mock(),
+        on_partial_line=Mock(),
         on_forked=Mock(),
         on_preloaded=Mock(),
     )
