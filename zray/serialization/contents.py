@@ -13,7 +13,7 @@ import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from enum import Enum
-from functools import cached_property, lru_cache, partial
+from functools import cache, cached_property, lru_cache, partial
 from io import IOBase, TextIOWrapper
 from operator import attrgetter, methodcaller
 from struct import calcsize
@@ -214,10 +214,21 @@ def _of_module(form: Form, module: Any) -> Any:
     content = form(module)
     if type(content) is not tuple or type(state := content[1]) is not dict:
         return content
-    tables = {k: v for k, v in state.items() if type(v) is OrderedDict and v and "_hooks" in k}
+    tables = {
+        name: table
+        for name in _ordered_attributes_of_modules()
+        if (table := state.get(name)) and all(type(key) is int for key in table)
+    }
     ids = sorted({key for each in tables.values() for key in each})
     ranked = {k: [(ids.index(key), hook) for key, hook in v.items()] for k, v in tables.items()}
     return content[0], state | ranked, *content[2:]
+
+
+@cache
+def _ordered_attributes_of_modules() -> list[str]:
+    """Return the names of the OrderedDicts that torch itself puts into the pickle of a module."""
+    state = _state(_class("torch.nn", "Module")())
+    return [name for name, value in state.items() if type(value) is OrderedDict]
 
 
 def _of_storage(storage: Any) -> Any:

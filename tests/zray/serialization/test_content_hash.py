@@ -286,3 +286,16 @@ def test_the_ids_of_torch_hooks_do_not_count():
         return lenient(module)
 
     assert hooked(min, max) == hooked(min, max) != hooked(max, min)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keys", [(1, 2), ("first", "last")])
+def test_the_keys_of_a_users_table_in_a_torch_module_count(keys):
+    torch = pytest.importorskip("torch")
+
+    def with_table(key):
+        module = torch.nn.ReLU()
+        module.layer_hooks = OrderedDict({key: min})
+        return lenient(module)
+
+    assert with_table(keys[0]) != with_table(keys[1])
