@@ -237,7 +237,7 @@ def limits_page() -> str:
         " can be changed. In a clone, `python -m tests.knobs` also lists the internal ones.",
         "",
         "Only memory limits [the tasks and results](tasks.md#backpressure) that a program keeps,"
-        " and a cluster keeps [two small records](../internals/retention.md#rows) for good.",
+        " and a cluster keeps [a few small records](../internals/retention.md#rows) for good.",
         "",
         *table(("at the limit", "meaning"), _AT_THE_LIMIT.items()),
         *(

@@ -259,6 +259,11 @@ def test_a_task_warns_once_of_the_state_of_a_namesake(hosts, tmp_path):
 
     # The inode numbers of this directory are equal, as on cloned disks.
     assert [warns(each, tmp_path, n) for n, each in enumerate((ann, ann, bob), 1)] == [0, 0, 1]
+    deletion = (
+        'get(on("head", lambda: zray.kill(counter("c", "bank"), delete_state=True)).remote())'
+    )
+    ann.python(script(f"os.chdir('{tmp_path}')", COUNTER, deletion)).wait()
+    assert [warns(each, tmp_path, n) for n, each in enumerate((bob, ann), 1)] == [0, 1]
     assert count(head, "~/old") == "1"
     in_task = in_task.replace("bank", "old")
     assert [warns(ann, ".", total) for total in (2, 3)] == [True, False]

@@ -135,15 +135,16 @@ def _is_same_place(runtime: CoreWorker, wanted: object, running: DurableSpec) ->
 
 def delete_state(runtime: CoreWorker, spec: DurableSpec) -> None:
     """Delete the state of an actor that has been killed, on whichever machine it is."""
-    is_elsewhere = runtime.connection.welcome["in_cluster"] and not durable_directory.is_visible(
-        spec
-    )
+    in_cluster = runtime.connection.welcome["in_cluster"]
+    is_elsewhere = in_cluster and not durable_directory.is_visible(spec)
     if spec.directory and (runtime.is_remote_driver or is_elsewhere):
         remote_durable.delete_state(spec)
     elif spec.directory:
         durable_directory.delete_state(spec)
     else:
         runtime.rpc.request(messages.DeleteDurableState(spec.namespace, spec.name))
+    if spec.directory and in_cluster:
+        remote_durable.forget_users(spec)
 
 
 def find_state(runtime: CoreWorker, spec: DurableSpec) -> DurableSpec | None:

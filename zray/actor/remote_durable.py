@@ -304,6 +304,13 @@ def record_site(
     request(messages.Kv("put", [_USERS_NAMESPACE, user, b"", True]))
 
 
+def forget_users(spec: DurableSpec) -> None:
+    """Delete the users of a deleted state, so that each is warned of its next namesake."""
+    request = global_state.runtime().rpc.request
+    for user in request(messages.Kv("keys", [_USERS_NAMESPACE, _actor_key(spec.token, spec, "")])):
+        request(messages.Kv("delete", [_USERS_NAMESPACE, user]))
+
+
 def _actor_key(name: str, spec: DurableSpec, member: str) -> bytes:
     name = _record_name(os.path.normpath(name), member)
     fields = [os.fsencode(name), spec.stable_namespace or "default", spec.name]
