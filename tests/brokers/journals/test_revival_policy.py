@@ -12,7 +12,16 @@ from zray.brokers.journals.revival_policy import Creation
 from zray.brokers.journals.revival_texts import why_away
 from zray.journal.journal_store import JournalStore, pack_manifest, unpack_manifest
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE
-from zray.protocol.journal_records import ENDED, LIVE, LOST, Holder, JournalRecord, Manifest
+from zray.protocol.journal_records import (
+    ENDED,
+    LIVE,
+    LOST,
+    Holder,
+    JournalRecord,
+    Manifest,
+    record_key,
+    tombstone_key,
+)
 from zray.protocol.specs import ActorSpec, DurableSpec, Lifecycle
 
 FORMAT_1 = Path(__file__).with_name("format_1.manifest")
@@ -122,6 +131,10 @@ def test_a_damaged_manifest_still_retains_its_journal(tmp_path: Path) -> None:
     assert not store.manifests
     assert store.is_retained(FIRST)
     assert JournalStore(str(tmp_path)).holder == store.holder
+
+
+def test_a_tombstone_has_the_key_under_which_release_0_5_has_stored_it() -> None:
+    assert tombstone_key(record_key("shop", "visits")) == b"deleted-journal\x00T\x08"
 
 
 def test_a_manifest_of_format_2_opens() -> None:

@@ -1,6 +1,7 @@
 """Tests that a checkpoint restores an actor's state in its next incarnation."""
 
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -172,6 +173,13 @@ def test_an_array_still_views_a_bytearray_of_the_state(monkeypatch):
     value = next_life(next_life(value))
     value.rows[0, 1] = 7
     assert value.data == bytes(11) + b"\7"
+
+
+def test_a_view_of_a_bytearray_opens_as_release_0_5_has_stored_it():
+    value = StateCodec(Takes).decode(Path(__file__).with_name("bytearray_view.state").read_bytes())
+    assert value.rows.tolist() == [[7, 11], [6, 10], [5, 9], [4, 8]]
+    value.rows[0, 1] = 0
+    assert value.data == bytes(range(11)) + b"\0"
 
 
 @pytest.mark.slow
