@@ -501,6 +501,8 @@ def _bind_unlabelled_classes() -> None:
     track = _cloudpickle()._lookup_class_or_track
 
     def bind(class_id: str, skeleton: Any) -> Any:
+        if not isinstance(skeleton, type):  # cloudpickle tracks a TypeVar in the same table.
+            return track(class_id, skeleton)
         is_known = class_id in _cloudpickle()._DYNAMIC_CLASS_TRACKER_BY_ID
         if active is not None and load.kind == STORED and not (load.is_labelled or is_known):
             own = active.find(short_name(skeleton))

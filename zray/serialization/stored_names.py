@@ -11,6 +11,7 @@ Lambdas, closures and the classes of a factory have no name, and keep their stor
 from __future__ import annotations
 
 import inspect
+import operator
 import pickle
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -61,6 +62,8 @@ class StoredNames:
             table.add(name := table.name_of(label), definition)
             has_name = table.known(name) is definition
         elif isinstance(definition, type):
+            if (subscript := _subscript_of(definition)) is not None:
+                return _Stored(version, (operator.getitem, subscript), [])
             found = table.find_unlabelled(name)
             has_name = found is definition or (found is None and "<" not in name.qualname)
         elif not (has_name := self._has_name(definition, name)):
@@ -110,6 +113,13 @@ class StoredNames:
             with bindings.using(self._table, kind):
                 self._read[digest] = functions.load(stored_code.fetch(digest))
         return self._read[digest]
+
+
+def _subscript_of(cls: type) -> tuple[Any, Any] | None:
+    """Return `Box` and its arguments if `Box[int]` evaluates to this class, and so is its name."""
+    generic = vars(cls).get("__pydantic_generic_metadata__", {})
+    origin, arguments = generic.get("origin"), generic.get("args")
+    return (origin, arguments) if origin is not None and origin[arguments] is cls else None
 
 
 def _is_copy(one: Any, other: Any, seen: set[int]) -> bool:

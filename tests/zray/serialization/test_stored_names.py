@@ -96,6 +96,37 @@ def test_a_pending_call_has_its_enum_members_by_name(start, encode, monkeypatch)
         assert pickle.loads(message) is main.Step.NEW
 
 
+GENERIC = """
+import typing
+Item = typing.TypeVar("Item")
+class Box({base}typing.Generic[Item]):
+    item: Item
+    def rate(self): return RATE
+"""
+
+
+def test_a_stored_argument_of_a_generic_class_loads_in_another_run(start, monkeypatch):
+    generic = GENERIC.format(base="")
+    message = dump_by_value(start(SCRIPT + generic)[0].Box())
+    monkeypatch.setattr("cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID", {})
+    main, codec = start(EDITED + generic)
+    with bindings.using(codec.table, bindings.STORED):
+        assert type(pickle.loads(message)) is main.Box
+
+
+def test_a_parametrized_pydantic_model_keeps_its_class(start):
+    pytest.importorskip("pydantic")
+    generic = "import pydantic" + GENERIC.format(base="pydantic.BaseModel, ")
+    generic += "Shop.pack = lambda self: Box[Step](item=Step.PAID)"
+    old, codec = start(SCRIPT + generic)
+    shop = old.Shop()
+    shop.box = shop.pack()
+    state = b"".join(codec.encode(shop).parts)
+    main, codec = start(EDITED + generic)
+    box = codec.decode(state).box
+    assert (type(box), box.item, box.rate()) == (main.Box[main.Step], main.Step.PAID, 5)
+
+
 def test_a_migration_gets_the_stored_definitions(start):
     state = saved(start)
     migration = "    def __setstate__(self, old): self.rules = old['rules']"
