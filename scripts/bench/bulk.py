@@ -17,7 +17,7 @@ TITLE = "Large arrays between nodes"
 ABOUT = f"""`scripts/bench/bulk_workloads.py` runs on four nodes of one machine, in a network
 namespace, on each runtime in turn. Each figure is the mean of two runs. zray's nodes have keys, and
 "plain" stands for `encrypt_objects=false`. Ray encrypts only with TLS, and runs with the Python
-that `{RAY_VARIABLE}` names."""
+that `{RAY_VARIABLE}` names. That Python needs numpy, psutil and cryptography."""
 TIME_LIMIT_S = 1800.0
 ENCRYPTED, PLAIN = "zray", "zray, plain"
 
