@@ -66,9 +66,9 @@ def test_a_drain_waits_until_an_idle_actor_has_two_copies_elsewhere(cluster: Clu
     report = printed("drain", owner_node.node_id, "--dir", head.directory, "--timeout", "20")
     assert report["journal_copies"] in ("restored", "unchanged")
     assert len([each for each in holders(cluster) if each is not owner_node]) == 2
-    report = status(head)
-    assert not report["missing"]
-    assert not report["under_replicated_actors"]
+    assert not status(head)["missing"]
+    # The restart may come after the drain, and a copy does not count while its actor starts.
+    wait_until(lambda: not status(head)["under_replicated_actors"], 30)
     assert call(head) == 4
 
 
