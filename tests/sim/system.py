@@ -430,6 +430,21 @@ def _places_of(module: ModuleType, name: str, places: dict[int, list[Place]]) ->
 
 
 @contextlib.contextmanager
+def _deferred_interrupt() -> Iterator[None]:
+    """Hold the first Ctrl-C until the end of a run. A simulated worker would swallow it."""
+
+    def hold(_number: int, _frame: object) -> None:
+        signal.signal(signal.SIGINT, handler)
+
+    handler = signal.signal(signal.SIGINT, hold)
+    try:
+        yield
+    finally:
+        if signal.signal(signal.SIGINT, handler) is not hold:
+            signal.raise_signal(signal.SIGINT)
+
+
+@contextlib.contextmanager
 def system(world: World) -> Iterator[Kernel]:
     """Run zray's code on the world's clock, on seeded randomness and in a temporary directory."""
     import_all()
@@ -444,7 +459,7 @@ def system(world: World) -> Iterator[Kernel]:
     base = "/dev/shm" if os.path.isdir("/dev/shm") else None
     # The name must not contain "zray", or the leak check of concurrent tests would report it.
     world.directory = tempfile.mkdtemp(prefix="sim-", dir=base)
-    with contextlib.ExitStack() as undo:
+    with _deferred_interrupt(), contextlib.ExitStack() as undo:
 
         def replace(place: Place, value: Any) -> None:
             namespace, name = place
