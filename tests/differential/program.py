@@ -698,6 +698,7 @@ def plan():
 
 def run_step(trace, name, function):
     print(json.dumps([name, None]), file=trace, flush=True)  # Names the step if it crashes.
+    faulthandler.dump_traceback_later(CONFIG["timeout_s"], exit=True)
     step = Step(name)
     function(step)
     HELD.extend(step.held)

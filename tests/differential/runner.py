@@ -23,7 +23,8 @@ from zray.testing import Cluster
 
 HERE = Path(__file__).parent
 TIMEOUT_S = 120
-"""The time limit of one script. A program takes about ten seconds on an idle machine."""
+"""The time limit of one step. A whole program takes about ten seconds on an idle machine, but
+minutes on a busy one with tiny limits."""
 _RETURN_S = 20
 _ZERO_WHEN_IDLE = ("store bytes", "spilled bytes", "objects")
 _OUTPUT_MAX = 4000

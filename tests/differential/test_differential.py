@@ -13,7 +13,7 @@ CASES = [Case(seed=1, nodes=3), Case(seed=1, nodes=1), Case(seed=0, nodes=1), Ca
 @pytest.mark.cluster
 @pytest.mark.slow
 # The program's own time limit must come first, because its report names the step.
-@pytest.mark.timeout(2 * TIMEOUT_S)
+@pytest.mark.timeout(5 * TIMEOUT_S)
 @pytest.mark.parametrize(
     "case", sweep(CASES, in_ci=1), ids=lambda case: f"seed{case.seed}-nodes{case.nodes}"
 )
@@ -24,7 +24,7 @@ def test_a_random_program_matches_the_reference(case):
 
 @pytest.mark.cluster
 @pytest.mark.slow
-@pytest.mark.timeout(2 * TIMEOUT_S)
+@pytest.mark.timeout(5 * TIMEOUT_S)
 @pytest.mark.parametrize(
     "kinds",
     ["full_store-after_shutdown", "kept_arguments", "changing_classes", "map_reused_output"],
