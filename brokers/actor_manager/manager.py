@@ -55,7 +55,7 @@ from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, NODE_LOST, EndRea
 from zray.protocol.ids import CODE_VARIABLE, ActorId, NodeId, ProcessId, node_of
 from zray.protocol.specs import NEW, ROLLBACK, ActorSpec, CodeChange, Lifecycle, RestartSpec
 
-from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, SHARED_WORKER, Environment
+from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, SHARED_WORKER, Environment, is_actor_id
 from ..processes.outbox import Outbox
 from ..resources.node_resources import Grant, read_request
 from ..resources.node_selection import SPREAD, NodeConstraints, read_where
@@ -327,6 +327,10 @@ class Actor:
         variables = self.spec.env_vars
         return variables.get(OWNER_VARIABLE) or variables.get(JOB_VARIABLE, "")
 
+    def ends_with_driver_on(self, node: NodeId) -> bool:
+        owner = self.ends_with
+        return not is_actor_id(owner) and node_of(bytes.fromhex(owner)) == node
+
     @property
     def env(self) -> Environment:
         """The environment that its worker must have: its job, its owner and its variables."""
@@ -418,8 +422,8 @@ class ActorManager:
         self.dead: OrderedDict[ActorId, Death] = OrderedDict()
         """The most recently dead actors."""
         self.recent_names = RecentNames()
-        self.unreleased_names: set[ActorId] = set()
-        """The dead actors whose names have not been released yet."""
+        self.unrecorded_deaths: set[ActorId] = set()
+        """The dead actors that still have their names, or that a successor could still restart."""
         self._latest_specs: dict[bytes, ActorSpec] = {}
         self.fenced: dict[ProcessId, list[ActorId]] = {}
         """For each unreachable worker, the actors that restart once it has certainly stopped."""
@@ -884,15 +888,15 @@ class ActorManager:
         return True
 
     def is_ending(self, actor_id: ActorId) -> bool:
-        """Return whether an incarnation is being terminated, or a dead actor still has its name."""
+        """Return whether an incarnation is being terminated, or a death is not recorded yet."""
         actor = self.actors.get(actor_id)
         if actor is None or actor_id in self.unconfirmed_kills:
-            return actor_id in self.unconfirmed_kills or actor_id in self.unreleased_names
+            return actor_id in self.unconfirmed_kills or actor_id in self.unrecorded_deaths
         return actor.ending or actor.worker in self.restart_reasons
 
-    def name_released(self, actor_id: ActorId) -> None:
-        """Record that a dead actor's name has been released."""
-        self.unreleased_names.discard(actor_id)
+    def death_recorded(self, actor_id: ActorId) -> None:
+        """Record that a dead actor's name is free, and that no failover can restart it."""
+        self.unrecorded_deaths.discard(actor_id)
 
     def exited(
         self, worker: ProcessId, actor_id: ActorId, cause: bytes, reason: EndReason = EXITED
@@ -1006,8 +1010,9 @@ class ActorManager:
                 del self.by_group[group]
         self.finishing_journals.pop(actor.actor, None)
         spec = actor.spec
-        if spec.name:
-            self.unreleased_names.add(actor.actor)
+        lasts = (spec.detached or spec.survives_node) and spec.max_restarts
+        if spec.name or (lasts and not actor.ends_with_driver_on(node_of(actor.actor))):
+            self.unrecorded_deaths.add(actor.actor)
         is_served = actor.is_served
         fields = (cause, spec.class_name, spec.name or "", spec.max_restarts)
         self.dead[actor.actor] = Death(
@@ -1240,7 +1245,7 @@ class ActorManager:
         return counts
 
     def check(self) -> None:
-        assert not self.unreleased_names & self.actors.keys(), "a live actor is releasing its name"
+        assert not self.unrecorded_deaths & self.actors.keys(), "a live actor has a death to record"
         for actor_id, actor in self.actors.items():
             assert actor.state != DEAD
             assert not actor.ending or actor.state == ALIVE, "an ending actor is not ALIVE"

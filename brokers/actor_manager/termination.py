@@ -1,8 +1,8 @@
 """Defers replies about an actor until its termination is complete.
 
 kill() and lookups by name must not observe a half-dead actor. They wait until the current
-incarnation has stopped and, if the actor is dead, until its name has been released. Every wait has
-a timeout.
+incarnation has stopped and, if the actor is dead, until its death is recorded: in the GCS, which
+frees its name, or else at the successor that would restart it. Every wait has a timeout.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ class ActorTerminations:
         if actor in self._waiting:
             self._changed.add(actor)
 
-    def name_released(self, actor: ActorId) -> None:
-        """Record that a dead actor's name has been released."""
-        self._actor_manager.name_released(actor)
+    def death_recorded(self, actor: ActorId) -> None:
+        """Record that a dead actor's name is free, and that no failover can restart it."""
+        self._actor_manager.death_recorded(actor)
         self.actor_changed(actor)
 
     def serve(self) -> bool:

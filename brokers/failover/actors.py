@@ -120,6 +120,11 @@ class ActorFailover:
             self.on_actor_changed(actor_id)
         return True
 
+    def after_replication(self, done: Callable[[], None]) -> None:
+        """Call `done` once no successor can have missed the changes so far."""
+        self._locations.add_barrier(done)
+        self._confirm_locations()
+
     def _confirm_locations(self) -> None:
         locations, successor = self._locations, self.spec_replication.successor
         if locations.acknowledged == locations.version:
@@ -171,8 +176,7 @@ class ActorFailover:
         actor, gcs = self._node.actor_manager.actors.get(actor_id), self._cluster.gcs
         if actor is None or not actor.outlives_owner_node:
             return None
-        owner = actor.ends_with
-        is_local = not is_actor_id(owner) and node_of(bytes.fromhex(owner)) == self._node.node_id
+        is_local = actor.ends_with_driver_on(self._node.node_id)
         return None if is_local else gcs.successor_registration.successor
 
     def replica_node(self) -> NodeId | None:

@@ -4,10 +4,13 @@ In a failover, the successor restarts an actor from the location that it has las
 there is stale as soon as the actor has replied from another location. So the owner node waits for
 one acknowledgement after each change. A successor that has never heard of an actor does not restart
 it, so neither the first location nor a new successor delays a reply.
+
+The end of an actor waits for the same kind of acknowledgement, as a *barrier*.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 
 from msgspec import Struct
@@ -35,6 +38,11 @@ class _Entry(Struct):
     """The number of the change that has set `location`."""
 
 
+class _Barrier(Struct):
+    version: int
+    done: Callable[[], None]
+
+
 class JournalLocations:
     """The locations of the journals that one owner node has told a successor of."""
 
@@ -42,6 +50,7 @@ class JournalLocations:
         self._node = node
         self._entries: dict[ActorId, _Entry] = {}
         self._waiting: dict[ActorId, list[Callable[[], None]]] = {}
+        self._barriers: deque[_Barrier] = deque()
         self.version = self.acknowledged = 0
         """The number of the last change, and of the last one that no successor can have missed."""
 
@@ -83,9 +92,16 @@ class JournalLocations:
         """Call `retry` once the actor's location has been acknowledged."""
         self._waiting.setdefault(actor, []).append(retry)
 
+    def add_barrier(self, done: Callable[[], None]) -> None:
+        """Call `done` once everything that the successor was sent so far has been acknowledged."""
+        self.version += 1
+        self._barriers.append(_Barrier(self.version, done))
+
     def on_acknowledged(self, version: int) -> None:
         """Handle a cumulative acknowledgement."""
         self.acknowledged = max(self.acknowledged, version)
         for actor in [each for each in self._waiting if self._is_acknowledged(self._entries[each])]:
             for retry in self._waiting.pop(actor, ()):
                 retry()
+        while self._barriers and self._barriers[0].version <= self.acknowledged:
+            self._barriers.popleft().done()

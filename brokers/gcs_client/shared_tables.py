@@ -150,7 +150,7 @@ class StandaloneTables:
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
         """Report the name as free, because the local tables have already released it."""
-        self._node.actor_terminations.name_released(actor)
+        self._node.actor_terminations.death_recorded(actor)
 
     def free_name(self, actor: ActorId) -> None:
         """Do nothing: a standalone node never keeps a dead actor's name."""

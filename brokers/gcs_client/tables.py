@@ -100,7 +100,7 @@ class GcsTables:
             except errors.ZrayError as error:
                 self._update_failed(error)
             if frees:
-                self._node.actor_terminations.name_released(frees)
+                self._node.actor_terminations.death_recorded(frees)
 
         self._node.loop.spawn(update())
         # Updates are issued at the end of an event loop iteration, after the session's flush.
@@ -243,7 +243,11 @@ class GcsTables:
         """Free the name of a dead actor that this node owned, or keep it until free_name()."""
         record = self._registered.pop(actor, None)
         if record is None:
-            self._node.actor_terminations.name_released(actor)
+            if actor in self._node.actor_manager.unrecorded_deaths:
+                recorded = partial(self._node.actor_terminations.death_recorded, actor)
+                self._cluster.actor_failover.after_replication(recorded)
+            else:
+                self._node.actor_terminations.actor_changed(actor)
         elif keeps_name:
             self._update(gcs_commands.ActorEnd(actor, keeps_name))
             self._reserved_names[actor] = (record["namespace"], record["name"])

@@ -505,7 +505,7 @@ def _kill_actor(node: Node, process: Process, rpc: messages.KillActor) -> None:
 
 
 async def _kill(node: Node, rpc: messages.KillActor) -> int:
-    """Kill an actor, and wait until it has stopped and, if it is dead, until its name is free."""
+    """Kill an actor, and wait until it has stopped and, if it is dead, until that is recorded."""
     cluster, actor, no_restart = node.cluster, rpc.actor, rpc.no_restart
 
     async def kill(owner_node: NodeId, actor: ActorId) -> int:

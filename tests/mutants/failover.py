@@ -217,6 +217,14 @@ HOMES = (
         "test_replies_wait_until_a_missing_copy_has_left_the_set",
     ),
     Fault(
+        "a kill returns before the successor has heard of it",
+        "brokers/gcs_client/tables.py",
+        "self._cluster.actor_failover.after_replication(recorded)",
+        "recorded()",
+        "tests/sim/test_stale_successors.py::"
+        "test_an_unnamed_actor_stays_dead_once_its_kill_has_returned",
+    ),
+    Fault(
         "revival: a stale copy is usable",
         "brokers/journals/revival_policy.py",
         "        holder.directory_id == own.directory_id\n",

@@ -261,12 +261,12 @@ class ActorManagerMachine(RuleBasedStateMachine):
         if identity is not None and not self.manager.is_ending(identity):
             self.held.add(identity)
 
-    @precondition(lambda self: self.manager.unreleased_names)
+    @precondition(lambda self: self.manager.unrecorded_deaths)
     @rule()
-    def name_is_free(self) -> None:
-        identity = min(self.manager.unreleased_names)
+    def death_is_recorded(self) -> None:
+        identity = min(self.manager.unrecorded_deaths)
         assert self.manager.is_ending(identity), "a watcher would be notified"
-        self.manager.name_released(identity)
+        self.manager.death_recorded(identity)
         assert self.manager.is_ending(identity) == (identity in self.manager.unconfirmed_kills)
 
     @precondition(lambda self: self.ending)

@@ -3,7 +3,7 @@
 import pytest
 
 import zray
-from tests.sim.programs import ON_SLOT, SLOT, Log, near
+from tests.sim.programs import ON_SLOT, SLOT, Log, create_on, near
 from tests.sim.scenario import scenario
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -139,3 +139,40 @@ def test_a_held_reply_is_released_after_the_death_of_the_successor(cluster, opti
         assert not zray.wait([held], timeout=1.5)[0]
         cluster.kill(successor)
         assert zray.get(held) == 0
+
+
+LASTING = pytest.mark.parametrize(
+    "options",
+    [{"lifetime": "detached"}, {"survives": "node", "recovery": "state"}],
+    ids=["detached", "survives"],
+)
+
+
+@LASTING
+@pytest.mark.parametrize("has_worker", [True, False], ids=["running", "restarting"])
+@scenario
+def test_an_unnamed_actor_stays_dead_once_its_kill_has_returned(cluster, options, has_worker):
+    head, owner_node, _successor = start(cluster, {})
+    executing_node = cluster.start(1, SLOT)
+    with cluster.driver(head):
+        log = create_on(owner_node, max_restarts=-1, **ON_SLOT, **options)
+        if not has_worker:
+            cluster.kill(executing_node)
+        cluster.sleep(1 if has_worker else 10)
+        cluster.partition(owner_node, cluster.successor_of(owner_node), one_way=True)
+        cluster.world.after(1.5, "kill", lambda: owner_node.crash("FAULT"))
+        zray.kill(log)
+        cluster.sleep(20)
+        assert not [each.name for each in cluster.nodes if each.actor_manager.actors]
+
+
+@LASTING
+@scenario
+def test_a_kill_returns_after_the_death_of_the_successor(cluster, options):
+    head, owner_node, successor = start(cluster, SLOT)
+    with cluster.driver(head):
+        log = create_on(owner_node, max_restarts=-1, **ON_SLOT, **options)
+        cluster.partition(owner_node, successor, one_way=True)
+        cluster.world.after(1.5, "kill", lambda: successor.crash("FAULT"))
+        zray.kill(log)
+        assert not owner_node.actor_manager.actors
