@@ -32,10 +32,11 @@ from ..methods.references import is_users_module
 from .recorded_clocks import monotonic as _now
 
 _COMPUTING = frozenset((
-    "abc", "array", "base64", "bisect", "builtins", "collections", "copy", "copyreg", "dataclasses",
-    "datetime", "decimal", "enum", "fractions", "functools", "hashlib", "heapq", "itertools",
-    "json", "logging", "math", "numpy", "operator", "random", "re", "reprlib", "statistics",
-    "string", "struct", "time", "torch", "types", "typing", "uuid", "zlib", "zoneinfo",
+    "abc", "annotated_types", "array", "base64", "bisect", "builtins", "collections", "copy",
+    "copyreg", "dataclasses", "datetime", "decimal", "enum", "fractions", "functools", "hashlib",
+    "heapq", "itertools", "json", "logging", "math", "numpy", "operator", "pydantic",
+    "pydantic_core", "random", "re", "reprlib", "statistics", "string", "struct", "time", "torch",
+    "types", "typing", "uuid", "zlib", "zoneinfo",
 ))  # fmt: skip
 _ARRAY_LOADERS = ("zray.serialization.arrays", "zray.serialization.tensors")
 _DISTRIBUTED = ("torch.distributed", "torch.multiprocessing", "torch.nn.parallel", "torch.utils")
@@ -48,6 +49,8 @@ _BLOCKING_GLOBALS = frozenset((
 _BLOCKING_OPCODES = frozenset(("GET_AWAITABLE", "GET_AITER", "IMPORT_NAME"))
 _HOOKS = ("__init__", "__ray_", "__zray_", "__getstate__", "__setstate__", "__del__")
 """No expression calls these methods of the actor without naming them."""
+_SCHEMA = ("__pydantic_core_schema__", "__pydantic_decorators__", "__pydantic_fields__")
+"""These attributes of a pydantic model hold its validators and default factories."""
 _CONTAINERS = frozenset((list, tuple, dict, set, frozenset, MappingProxyType))
 _SLACK = 100_000
 """One search may visit this many more objects than the state has bytes."""
@@ -191,7 +194,7 @@ class _Reach:
         implicit = [
             each
             for name, each in vars(cls).items()
-            if callable(each) and (has_callbacks or name[:2] == "__")
+            if name in _SCHEMA or (callable(each) and (has_callbacks or name[:2] == "__"))
             if not name.startswith(skipped)
         ]
         return [type(cls), *cls.__bases__, *implicit, *self._add_namespace(lambda: vars(cls))]

@@ -11,8 +11,10 @@ import threading
 import time
 from time import sleep
 from types import SimpleNamespace
+from typing import Annotated
 
 import numpy as np
+import pydantic
 import pytest
 
 import zray
@@ -43,6 +45,51 @@ class Client:
 
 def connect():
     LOADS.append(sleep(0))
+
+
+class Item(pydantic.BaseModel):
+    name: str = pydantic.Field("", max_length=9)
+    tags: list[str] = pydantic.Field(default_factory=list)
+
+    @pydantic.field_validator("name")
+    @classmethod
+    def tidy(cls, name):
+        return name.strip()
+
+
+class Cart(pydantic.BaseModel):
+    items: list[Item] | None = None
+
+
+class SlowItem(Item):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def look_up(cls, _fields):
+        return QUEUE.get()
+
+
+class SlowCart(pydantic.BaseModel):
+    items: list[SlowItem] = []
+
+
+class SlowField(pydantic.BaseModel):
+    delay: Annotated[float, pydantic.AfterValidator(lambda delay: sleep(delay))] = 1
+
+
+class SlowDefault(pydantic.BaseModel):
+    row: int = pydantic.Field(default_factory=QUEUE.get)
+
+
+@pydantic.dataclasses.dataclass
+class SlowRecord:
+    delay: Annotated[float, pydantic.AfterValidator(lambda delay: sleep(delay))] = 1
+
+
+class SlowAndDeferred(SlowField, defer_build=True):
+    pass
+
+
+ADAPTER = pydantic.TypeAdapter(Annotated[float, pydantic.AfterValidator(lambda s: sleep(s))])
 
 
 class Shop:
@@ -76,11 +123,21 @@ def call(*args, method="run"):
     [
         lambda self: self.add(Order(len(self.rows))),
         lambda self: [self.rows.get(each) for each in sorted(self.rows)],
+        lambda self: self.add(Cart(items=[Item(name="tea")]).model_dump()),
         lambda _self: LOG.info("%s", (time.time(), random.random(), np.random.rand(3).sum())),
     ],
 )
 def test_a_computation_cannot_block(method):
     assert analysis_of(method)[0].cannot_block(call())
+
+
+def test_a_pydantic_model_ignores_the_variables_around_its_definition():
+    _rows = queue.Queue()
+
+    class Local(pydantic.BaseModel):
+        amount: int
+
+    assert analysis_of(lambda _self: Local(amount=1))[0].cannot_block(call())
 
 
 def spins(_self, until):
@@ -108,6 +165,13 @@ async def awaits(_self, ref):
         lambda self: self.path.read_text(),
         lambda self, name: getattr(self, name).get(),
         lambda self: self.__dict__["queue"].get(),
+        lambda _self: SlowItem(),
+        lambda _self: SlowCart(items=[{}]),
+        lambda _self: SlowField(delay=1),
+        lambda _self: SlowDefault(),
+        lambda _self: SlowRecord(1),
+        lambda _self: SlowAndDeferred(delay=1),
+        lambda _self: ADAPTER.validate_python(1),
         functools.wraps(Shop.add)(lambda _self: sleep(1)),
         functools.cache(lambda _self: sleep(1)),
         awaits,
@@ -118,10 +182,10 @@ def test_anything_else_may_block(method):
     assert not analysis_of(method)[0].cannot_block(call())
 
 
-@pytest.mark.parametrize("argument", [sleep, [Table()], pathlib.Path(), Client()])
+@pytest.mark.parametrize("argument", [sleep, [Table()], pathlib.Path(), Client(), SlowField()])
 def test_an_argument_may_block(argument):
     analysis, _value = analysis_of()
-    assert analysis.cannot_block(call(Order(1), np.ones(2), np.ones(3000), 0x93))
+    assert analysis.cannot_block(call(Order(1), np.ones(2), np.ones(3000), 0x93, Item()))
     assert not analysis.cannot_block(call(argument))
     assert not LOADS
 
