@@ -258,7 +258,10 @@ class Cluster:
             self._await_all()
 
     def stop_node(self, node: TestNode) -> None:
-        """Stop a node without draining it, and wait until the other nodes know."""
+        """Stop a node as Ctrl-C does, and wait until the other nodes know.
+
+        The node interrupts its running calls. `remove_node()` lets them finish.
+        """
         self._detach(node)
         os.kill(node.pid, signal.SIGINT)
         self._await_exit(node)
