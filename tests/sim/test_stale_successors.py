@@ -3,7 +3,7 @@
 import pytest
 
 import zray
-from tests.sim.programs import ON_SLOT, SLOT, Log, create_on, near
+from tests.sim.programs import ON_SLOT, SLOT, Log, await_note, create_on, near, note
 from tests.sim.scenario import scenario
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -176,3 +176,24 @@ def test_a_kill_returns_after_the_death_of_the_successor(cluster, options):
         cluster.world.after(1.5, "kill", lambda: successor.crash("FAULT"))
         zray.kill(log)
         assert not owner_node.actor_manager.actors
+
+
+@scenario
+def test_a_kill_during_an_outage_of_the_head_returns_after_its_restart(cluster):
+    head, owner_node = cluster.start(lease_s=6), cluster.start(1, SLOT)
+
+    def kill_later():
+        log = Detached.remote()
+        zray.get(log.add.remote())
+        note("created")
+        await_note("outage")
+        zray.kill(log)
+
+    assert cluster.successor_of(owner_node) is head
+    driver = cluster.run(owner_node, kill_later)
+    cluster.run_until(lambda: "created" in cluster.notes)
+    cluster.kill(head)
+    cluster.notes.append("outage")
+    cluster.run_until(lambda: not owner_node.actor_manager.actors)
+    cluster.restart(head)
+    cluster.result(driver)
