@@ -177,8 +177,7 @@ class Draining:
         lasting = [
             actor
             for actor_id, actor in self._actor_manager.actors.items()
-            if (actor.spec.detached or actor.spec.survives_node)
-            and not self._cluster.actor_failover.would_survive(actor_id)
+            if actor.spec.is_lasting and not self._cluster.actor_failover.would_survive(actor_id)
         ]
         yield "drivers connected to it", len(self._processes.drivers)
         served = [each for each in self._actor_manager.actors.values() if each.is_served]

@@ -364,8 +364,7 @@ class Actor:
     @property
     def outlives_owner_node(self) -> bool:
         """Whether the successor takes the actor over if its owner node dies."""
-        lasts = self.spec.detached or self.spec.survives_node
-        return bool(lasts and self.restarts_left and self.arguments is not None)
+        return bool(self.spec.is_lasting and self.restarts_left and self.arguments is not None)
 
     @property
     def keeps_worker(self) -> bool:
@@ -1010,8 +1009,8 @@ class ActorManager:
                 del self.by_group[group]
         self.finishing_journals.pop(actor.actor, None)
         spec = actor.spec
-        lasts = (spec.detached or spec.survives_node) and spec.max_restarts
-        if spec.name or (lasts and not actor.ends_with_driver_on(node_of(actor.actor))):
+        is_restartable = spec.is_lasting and spec.max_restarts
+        if spec.name or (is_restartable and not actor.ends_with_driver_on(node_of(actor.actor))):
             self.unrecorded_deaths.add(actor.actor)
         is_served = actor.is_served
         fields = (cause, spec.class_name, spec.name or "", spec.max_restarts)

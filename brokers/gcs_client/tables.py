@@ -174,7 +174,7 @@ class GcsTables:
             "node_id": self._node.node_id,
             "restarts_left": spec.max_restarts,
             "detached": spec.detached,
-            "outlives_home": spec.detached or spec.survives_node,
+            "outlives_home": spec.is_lasting,
             "options": encode_handle(spec),
         }
 

@@ -65,7 +65,7 @@ class RestartPins:
         if pins := spec.pins:
             self._arguments[actor] = pins
             self._objects.add_refs(RESTART_HOLDER, pins)
-            if spec.max_restarts and (spec.detached or spec.survives_node):
+            if spec.max_restarts and spec.is_lasting:
                 self._objects.replication.replicate(pins)  # It may restart after this node is lost.
 
     def unpin_arguments(self, actor: ActorId) -> list[tuple[ObjectId, int]]:

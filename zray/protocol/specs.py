@@ -304,6 +304,11 @@ class ActorSpec(HandleSpec, frozen=True):
     unknown: Mapping[str, Any] = {}  # The keys of other releases. It must be the last field.
 
     @property
+    def is_lasting(self) -> bool:
+        """Whether the actor is meant to outlive its owner node."""
+        return self.detached or self.survives_node
+
+    @property
     def survives_node(self) -> bool:
         """Whether its journal is replicated to a second node before replies are sent."""
         return self.survives == "node"
