@@ -16,7 +16,7 @@ from tests.house.sources import PACKAGES, Source, python_files, report
 
 # The layers, lowest first. A module may import from its own layer and from earlier ones.
 LAYERS: tuple[tuple[str, ...], ...] = (
-    ("zray.protocol.knobs",),
+    ("zray.protocol.knobs", "zray.host.interpreter"),
     ("zray.host.syscalls", "zray.host.operating_system", "zray.host.stdlib_patches"),
     ("zray.compat", "zray.compat.moved_modules"),
     (
