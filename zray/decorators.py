@@ -27,15 +27,24 @@ def method(*args: Any, **options: Any) -> Any:
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         if parsed.batch_size is not None:
             _check_batched(function)
+        if parsed.may_block is False and _is_generator(function):
+            raise errors.OptionError(
+                f"{function.__qualname__} has may_block=False, but a generator may wait",
+                option="may_block",
+            )
         setattr(function, METHOD_OPTIONS, parsed)
         return function
 
     return decorate
 
 
+def _is_generator(function: Callable[..., Any]) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
 def _check_batched(function: Callable[..., Any]) -> None:
     parameters = [*inspect.signature(function).parameters.values()]
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+    if _is_generator(function):
         problem = "must return a list, and not yield"
     elif any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
         problem = "gets a list for each parameter, so it can't have *args or **kwargs"

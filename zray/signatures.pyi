@@ -140,6 +140,7 @@ class MethodKeywords(TypedDict, total=False):
     batch_size: int | None
     batch_wait: float | None
     stall_timeout: float | None
+    may_block: bool | None
     any_attempt: bool | None
     _generator_backpressure_num_objects: int | None
 

@@ -5,6 +5,9 @@ that it drives yields a future. In a shard with an event loop, each fiber is the
 task, and the tasks that a turn creates are fibers of that turn too. They belong to its
 activation. While another turn's wait is exclusive (interleaving.py), a fiber waits at a *gate*.
 
+A library may run a part of a turn in a greenlet of its own. That greenlet then parks in the place
+of the fiber.
+
 Threads would need a lock around all user code, and would break the resources that belong to one
 thread, such as an sqlite3 connection.
 """
@@ -14,16 +17,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import Context, copy_context
 from functools import partial
 from math import inf
 from threading import get_ident
 from types import FrameType
 from typing import Any, NoReturn, Protocol
+from weakref import WeakSet
 
-from greenlet import getcurrent, greenlet
+from greenlet import getcurrent, greenlet, settrace
 
+from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import knobs
@@ -38,12 +43,13 @@ _IDLE_MAX = knobs.rebuilds(64, tiny=1)
 _POLL_S, _POLL_S_PER_FIBER = 0.2, 0.001
 """Like a waiting thread, a parked fiber also checks its condition without a message."""
 _FINISHED = object()
+_UNGUARDED = nullcontext()
 
 
 class Parked:
     """The wait of one fiber."""
 
-    __slots__ = ("deadline", "is_ready", "is_strict", "ref_keys", "resume", "turn")
+    __slots__ = ("deadline", "greenlet", "is_ready", "is_strict", "ref_keys", "resume", "turn")
 
     def __init__(
         self,
@@ -54,6 +60,7 @@ class Parked:
         needs_all: bool,
     ) -> None:
         self.turn, self.is_ready, self.ref_keys = turn, is_ready, ref_keys
+        self.greenlet = getcurrent()
         self.deadline = inf if deadline is None else deadline
         self.is_strict = needs_all and deadline is None
         self.resume: Callable[[], object] | None = None
@@ -92,8 +99,13 @@ class Fibers:
         self.scheduler: Scheduler
         """Set before the first turn starts."""
         self._main = getcurrent()
+        self._own = WeakSet([self._main])
         self._idle: list[greenlet] = []
         self.parked: dict[greenlet, Parked] = {}
+        """The waits by fiber."""
+        self._interrupted: set[greenlet] = set()
+        """The greenlets of libraries that have parked, and their parents."""
+        self._other_tracer: Any = None
         self._unindexed: dict[Parked, None] = {}
         """The waits for no object, which any message may end."""
         self.gated: dict[ActiveKey, list[Callable[[], object]]] = {}
@@ -152,6 +164,7 @@ class Fibers:
     def take(self, variables: Context | None) -> greenlet:
         if not self._idle:
             self._idle.append(new := greenlet(_serve, self._main))
+            self._own.add(new)
             new.switch(bool)  # A greenlet keeps its first argument alive.
         fiber = self._idle.pop()
         fiber.gr_context = variables
@@ -181,7 +194,7 @@ class Fibers:
         self.turn = None if turn.is_finished else turn
         self.scheduler.enter(turn)
         try:
-            awaited = fiber.switch(value)
+            awaited = (self.parked[fiber].greenlet if fiber in self.parked else fiber).switch(value)
         finally:
             self.scheduler.leave(turn)
             self.turn = self.running = self._owner = None
@@ -228,16 +241,47 @@ class Fibers:
         Args:
             ref_keys: the objects whose arrival may make it hold, if the caller knows them.
         """
+        fiber = self.running
         assert self.turn is not None
-        parked = self.parked[getcurrent()] = Parked(
-            self.turn, is_ready, deadline, [*ref_keys], needs_all
-        )
+        assert fiber is not None
+        parked = self.parked[fiber] = Parked(self.turn, is_ready, deadline, [*ref_keys], needs_all)
         try:
-            with self._woken(parked):
+            with self._woken(parked), _UNGUARDED if parked.greenlet is fiber else self._guarded():
                 self._switch_to_hub(parked)
         finally:
-            del self.parked[getcurrent()]
+            del self.parked[fiber]
             parked.resume = None
+
+    @contextmanager
+    def _guarded(self) -> Generator[None]:
+        """Keep other turns out of the library's greenlets that lead to the current one.
+
+        One may be a scheduler, such as gevent's hub, which would resume this turn inside theirs.
+        """
+        chain = [getcurrent()]
+        while (parent := chain[-1].parent) is not None and parent not in self._own:
+            chain.append(parent)
+        if not self._interrupted:
+            self._other_tracer = settrace(self._on_switch)
+        self._interrupted |= {*chain}
+        try:
+            yield
+        finally:
+            self._interrupted -= {*chain}
+            if not self._interrupted:
+                settrace(self._other_tracer)
+
+    def _on_switch(self, event: str, greenlets: tuple[greenlet, greenlet]) -> None:
+        origin, target = greenlets
+        if self._other_tracer is not None:
+            self._other_tracer(event, greenlets)
+        if target in self._interrupted and origin is not self._main and not origin.dead:
+            error = errors.DeadlockError(
+                f"another key of this shard waits inside a greenlet of {type(target).__module__},"
+                " so this key can't use that library meanwhile. Call zray.get() in the method"
+                " itself, and not in the library's greenlet"
+            )
+            origin.throw(error)
 
     @contextmanager
     def _woken(self, parked: Parked) -> Generator[None]:

@@ -79,7 +79,7 @@ class TurnWaits:
         needs_all: bool,
     ) -> bool:
         turn = self._fibers.turn
-        if turn is None or not turn.may_park or getcurrent() is not self._fibers.running:
+        if turn is None or not turn.may_park or not self._may_park_here(turn, ref_keys):
             self.before_await(ref_keys)
             return False
         self._hooks.release(turn, ref_keys)
@@ -98,6 +98,19 @@ class TurnWaits:
         if turn.is_killed:
             raise turn.running.exit_request or SystemExit()
         return True
+
+    def _may_park_here(self, turn: Turn, ref_keys: Collection[RefKey]) -> bool:
+        current, fiber = getcurrent(), self._fibers.running
+        if fiber is current or fiber is current.parent:
+            return True
+        if current.parent is None or get_ident() != self._thread:
+            return False
+        # The parent may be a library's scheduler, which no other key can use during this wait
+        # (Fibers.park). So the wait blocks the shard, unless that would be a deadlock.
+        with self._runtime.lock:
+            return any(
+                self._calls_to_keys(turn, self._session.resolver.with_dependencies(ref_keys))
+            )
 
     def _begin(self, turn: Turn, ref_keys: Collection[RefKey]) -> Mode:
         if self.interleaving.option:

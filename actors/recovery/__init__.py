@@ -7,6 +7,7 @@ Files (P = pure state machine, S = does I/O):
     components.py          S  opens the journal and assembles the parts below
     commits.py             P  the commit protocol: no reply leaves before its commit
     commit_watchdog.py     S  commits the finished calls while a later one blocks
+    blocking_advice.py     S  warns if a method lacks `may_block=False`, or has it wrongly
     blocking_analysis.py   S  finds the calls that cannot block, and so need no watchdog
     state_store.py         P  the steps of a commit that differ between an instance and a shard
     migrator.py            S  converts a journal of release 0.2

@@ -5,24 +5,34 @@ it names in the instance and in each reached class. A call cannot block if it re
 user's code, data, and libraries that compute. Anything unknown may block.
 
 Such a call stores only objects of that kind, so the result holds until another kind of call runs.
+
+The load of the arguments can block too, so the verdict must precede it. The analysis therefore
+takes the classes and functions that their pickles name, and only the call itself loads them.
 """
 
 from __future__ import annotations
 
 import dis
 import gc
-import io
 import logging
-import pickle
 import sys
-from collections.abc import Callable, Iterable
+import types
+from collections.abc import Callable, Iterable, Iterator
+from enum import Enum
 from functools import lru_cache
-from itertools import compress, repeat
+from graphlib import CycleError, TopologicalSorter
+from itertools import compress, pairwise
 from types import BuiltinFunctionType, CodeType, FunctionType, MappingProxyType, ModuleType
 from typing import Any, NamedTuple
 
+from zray.actor import METHOD_OPTIONS
+from zray.host import interpreter
 from zray.protocol import knobs, outcome
-from zray.serialization import blob, class_cache
+from zray.protocol.arguments import StoredValues, unpack_record
+from zray.protocol.ids import ObjectId
+from zray.serialization import blob
+from zray.serialization.named_code import named_in
+from zray.serialization.snapshots import immutable_base
 from zray.serialization.start_hook import attributes_of
 
 from ..actor_call import ActorCall
@@ -38,7 +48,9 @@ _COMPUTING = frozenset((
     "pydantic_core", "random", "re", "reprlib", "statistics", "string", "struct", "time", "torch",
     "types", "typing", "uuid", "zlib", "zoneinfo",
 ))  # fmt: skip
-_ARRAY_LOADERS = ("zray.serialization.arrays", "zray.serialization.tensors")
+_DATA_LOADERS = tuple(
+    f"zray.serialization.{name}" for name in ("arrays", "enum_members", "sentinels", "tensors")
+)
 _DISTRIBUTED = ("torch.distributed", "torch.multiprocessing", "torch.nn.parallel", "torch.utils")
 _REFLECTION = ("attrgetter", "methodcaller", "__dict__", "__getattribute__", "__globals__")
 _BLOCKING_MEMBERS = frozenset(("sleep", *_REFLECTION))
@@ -47,6 +59,8 @@ _BLOCKING_GLOBALS = frozenset((
     "__import__", "SystemExit", *_REFLECTION,
 ))  # fmt: skip
 _BLOCKING_OPCODES = frozenset(("GET_AWAITABLE", "GET_AITER", "IMPORT_NAME"))
+_LAST_OF_BLOCK = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD")
+_LAZY_IMPORT = getattr(types, "LazyImportType", None)
 _HOOKS = ("__init__", "__ray_", "__zray_", "__getstate__", "__setstate__", "__del__")
 """No expression calls these methods of the actor without naming them."""
 _SCHEMA = ("__pydantic_core_schema__", "__pydantic_decorators__", "__pydantic_fields__")
@@ -63,48 +77,61 @@ class _MayBlockError(Exception):
 
 
 class BlockingAnalysis:
-    """The analysis of one actor. Its methods run only between two calls."""
+    """The analysis of one actor. Its methods run only between two calls.
 
-    def __init__(self, instance: Instance) -> None:
-        self._instance = instance
+    Args:
+        read_held: returns the blob of a stored object, or None if the worker must first ask for it.
+    """
+
+    def __init__(
+        self, instance: Instance, read_held: Callable[[ObjectId], bytes | memoryview | None]
+    ) -> None:
+        self._instance, self._read_held = instance, read_held
         self._reach: _Reach | None = None
         self._blocking: set[str] = set()
         self.state_bytes = 0
         self.debt_s = 0.0
         """The time that snapshots must take before the next analysis (the ski-rental rule)."""
+        self.has_only_computed = False
+        """Whether that is proven or declared of the last call."""
 
-    @property
-    def has_result(self) -> bool:
-        """Whether the last call is known to have only computed."""
-        return self._reach is not None
+    def declaration(self, call: ActorCall) -> bool | None:
+        """Return the `may_block` of a call's method."""
+        name = call.method if type(call.method) is str else call.target.name
+        return _may_block(getattr(type(self._instance.value), name, None))
 
     def on_unchecked_call(self, call: ActorCall) -> None:
         """Drop the result if a finished call may have stored an object that blocks."""
-        if self._reach is not None:
-            self.cannot_block(call)
+        self.cannot_block(call, may_begin=False)
 
-    def cannot_block(self, call: ActorCall) -> bool:
-        reach, self._reach, data = self._reach, None, call.arguments
+    def cannot_block(self, call: ActorCall, *, may_begin: bool = True) -> bool:
+        is_declared = call.returns >= 0 and self.declaration(call) is False
+        # A declared method may store anything, so the result outlasts only one that is proven too.
+        if self._reach is not None or (may_begin and not is_declared and self.debt_s <= 0):
+            self._analyze(call)
+        self.has_only_computed = is_declared or self._reach is not None
+        return self.has_only_computed
+
+    def _analyze(self, call: ActorCall) -> None:
         name = call.method if type(call.method) is str else call.target.name
-        if name in self._blocking or call.returns < 0 or data[0] not in outcome.VALUES:
-            return False
-        has_objects = pickle.STACK_GLOBAL in data or pickle.EXT2 in data
-        if reach is not None and name in reach.methods and not has_objects:
-            self._reach = reach
-            return True
-        if (reach is None and self.debt_s > 0) or len(data) > self.state_bytes + _SLACK:
-            return False
-        started_at, is_new = _now(), reach is None
-        self._reach = self._extend(reach, name, data)
-        if is_new:
-            self.debt_s = (_now() - started_at) * _OVERHEAD_RATIO
-        return self._reach is not None
+        reach, self._reach = self._reach, None
+        if name in self._blocking or call.returns < 0 or not interpreter.is_known:
+            return
+        if reach is not None:
+            self._reach = self._extend(reach, name, call.arguments)
+            return
+        started_at = _now()
+        self._reach = self._extend(None, name, call.arguments)
+        self.debt_s = (_now() - started_at) * _OVERHEAD_RATIO
 
     def _extend(self, reach: _Reach | None, name: str, arguments: bytes) -> _Reach | None:
         value, tasks = self._instance.value, self._instance.info.tasks or ()
-        if not hasattr(type(value), name):
-            return None
         try:
+            code = self._code_in(arguments)
+            if reach is not None and name in reach.methods and not code:
+                return reach
+            if not hasattr(type(value), name):
+                return None
             if reach is None:
                 if any(not each.done() for each in tasks) or owned_by(
                     value, live_work(()), is_shared=False
@@ -112,13 +139,39 @@ class BlockingAnalysis:
                     return None  # A method may poll for their results.
                 reach = _Reach(self._instance)
             reach.budget = self.state_bytes + _SLACK
-            reach.add_arguments(arguments)
+            reach.search(code)
             self._blocking.add(name)
             reach.add_method(name)
             self._blocking.remove(name)
-        except Exception:  # The call itself reports arguments that do not load.
+        except Exception:  # The search reads the program's objects, which may raise anything.
             return None
         return reach
+
+    def _code_in(self, arguments: bytes) -> list[Any]:
+        """Return the code that the arguments of a call name, or raise if their load may wait."""
+        if arguments[0] in outcome.VALUES:
+            named = named_in(arguments)
+        else:
+            record = unpack_record(arguments)
+            if record.nested:
+                raise _MayBlockError
+            entries = (None, record.values), *record.entries.values()
+            named = [code for entry in entries for code in named_in(self._blob_of(*entry))]
+        return named and [e for e in named if getattr(e, "__module__", "") not in _DATA_LOADERS]
+
+    def _blob_of(self, object_id: ObjectId | None, data: Any) -> bytes | memoryview:
+        if type(data) is bytes and data[0] in outcome.VALUES:
+            return data
+        stored = (
+            StoredValues(object_id or b"", data) if type(data) is bytes else StoredValues(*data)
+        )
+        if (view := self._read_held(stored.object_id)) is None:
+            raise _MayBlockError
+        return view[stored.start :]
+
+
+def _may_block(function: Any) -> bool | None:
+    return getattr(getattr(function, METHOD_OPTIONS, None), "may_block", None)
 
 
 class _Reach:
@@ -134,16 +187,10 @@ class _Reach:
 
     def add_method(self, name: str) -> None:
         if name not in self.methods:
-            self._search([self._cls, *self._add_names([name])])
+            self.search([self._cls, *self._add_names([name])])
             self.methods.add(name)
 
-    def add_arguments(self, data: bytes) -> None:
-        """Load a copy of the arguments, and check each class or function before it runs."""
-        if pickled := blob.pickle_in(data):
-            self._search(class_cache.classes_in(pickled))
-            self._search([_Unpickler(pickled, self._search).load()])
-
-    def _search(self, level: list[Any]) -> None:
+    def search(self, level: list[Any]) -> None:
         """Search breadth-first, or raise _MayBlockError."""
         seen: dict[int, Any] = {self._value_id: None}
         while level:
@@ -168,6 +215,8 @@ class _Reach:
             return self._of_class(value) if issubclass(kind, type) else self._of_module(value)
         if kind is FunctionType:
             return self._of_function(value)
+        if kind is _LAZY_IMPORT:
+            raise _MayBlockError
         if kind is BuiltinFunctionType:
             if value.__name__ in _BLOCKING_GLOBALS:
                 raise _MayBlockError
@@ -186,20 +235,30 @@ class _Reach:
     def _of_class(self, cls: type) -> list[Any]:
         if cls.__name__ in _BLOCKING_GLOBALS:
             raise _MayBlockError
+        if cls.__module__.partition(".")[0] not in _COMPUTING and (base := immutable_base(cls)):
+            # An immutable value is data, but a subclass may add I/O, as Path does to PurePath.
+            added = {name: open for name in {*dir(cls)} - {*dir(base)} if name[0] != "_"}
+            return self._add_namespace(lambda: added)
         if _is_computing(cls.__module__):
             return []
         # A library's base class may call any method, as torch calls forward().
         bases = {each.__module__ for each in cls.__mro__} - {"builtins", "abc", "typing"}
-        has_callbacks, skipped = any(map(_is_computing, bases)), _HOOKS * (cls in self._cls.__mro__)
+        has_callbacks = any(map(_is_computing, bases))
+        # From Python 3.14, a function computes the annotations. Its closure has the whole class.
+        skipped = ("__annotate", *_HOOKS * (cls in self._cls.__mro__))
         implicit = [
             each
             for name, each in vars(cls).items()
             if name in _SCHEMA or (callable(each) and (has_callbacks or name[:2] == "__"))
             if not name.startswith(skipped)
         ]
+        if issubclass(cls, Enum):  # A pickle names only the class of a member.
+            implicit += cls.__members__.values()
         return [type(cls), *cls.__bases__, *implicit, *self._add_namespace(lambda: vars(cls))]
 
     def _of_function(self, function: Any) -> list[Any]:
+        if _may_block(function):
+            raise _MayBlockError
         wrapped, variables = vars(function).get("__wrapped__"), function.__globals__
         # functools.wraps() gives a wrapper the module of its target.
         module = function.__module__ if wrapped is None else variables.get("__name__")
@@ -220,20 +279,6 @@ class _Reach:
         return [each for read in self._namespaces if new for each in map(read().get, new)]
 
 
-class _Unpickler(pickle.Unpickler):
-    def __init__(self, pickled: bytes, check: Callable[[list[Any]], None]) -> None:
-        super().__init__(io.BytesIO(pickled), buffers=repeat(b""))
-        self._check = check
-
-    def find_class(self, module: str, name: str, /) -> Any:
-        if module in _ARRAY_LOADERS:
-            return lambda *_arguments: None  # This skips the copy of an array.
-        if module not in sys.modules:
-            raise _MayBlockError
-        self._check([found := super().find_class(module, name)])
-        return found
-
-
 @lru_cache(maxsize=knobs.memoized(1024))
 def _is_computing(module: str) -> bool:
     """Return True for a library that computes, or False for the user's code, or else raise."""
@@ -252,12 +297,11 @@ class _Summary(NamedTuple):
 @lru_cache(maxsize=knobs.memoized(1024))
 def _summary_of(code: CodeType) -> _Summary:
     """Return the names that a function and its nested functions use, or raise _MayBlockError."""
-    summary, instructions = _Summary(set(), set()), [*dis.get_instructions(code)]
-    for_loops = {each.offset for each in instructions if each.opname == "FOR_ITER"}
-    for each in instructions:
-        # A `while` loop may poll a clock.
-        is_while = "BACKWARD" in each.opname and each.argval not in for_loops
-        if is_while or each.opname in _BLOCKING_OPCODES:
+    if has_while_loop(code):  # It may poll a clock.
+        raise _MayBlockError
+    summary = _Summary(set(), set())
+    for each in dis.get_instructions(code):
+        if each.opname in _BLOCKING_OPCODES:
             raise _MayBlockError
         if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
             summary.globals.add(each.argval)
@@ -269,3 +313,36 @@ def _summary_of(code: CodeType) -> _Summary:
     if summary.members & _BLOCKING_MEMBERS:
         raise _MayBlockError
     return summary
+
+
+def has_while_loop(code: CodeType) -> bool:
+    """Return whether the control-flow graph of a function has a cycle other than a `for` loop.
+
+    A backward jump proves nothing: from Python 3.12, an `except` clause returns with one.
+    """
+    graph = TopologicalSorter[int]()
+    for source, target in _edges_of(code):
+        graph.add(target, source)
+    try:
+        graph.prepare()
+    except CycleError:
+        return True
+    return False
+
+
+def _edges_of(code: CodeType) -> Iterator[tuple[int, int]]:
+    """Yield the edges between the offsets of instructions, except the back edges of `for` loops."""
+    bytecode: Any = dis.Bytecode(code)
+    instructions, for_loops = [*bytecode], set[int]()
+    for each in reversed(instructions):
+        is_prefix = each.opname == "EXTENDED_ARG" and each.offset + 2 in for_loops
+        if each.opname == "FOR_ITER" or is_prefix:
+            for_loops.add(each.offset)
+    for each, following in pairwise([*instructions, None]):
+        is_backward = "BACKWARD" in each.opname
+        if each.opcode in dis.hasjrel and not (is_backward and each.argval in for_loops):
+            yield each.offset, each.argval
+        if following and not each.opname.startswith((*_LAST_OF_BLOCK, "JUMP_BACKWARD")):
+            yield each.offset, following.offset
+    for entry in bytecode.exception_entries:
+        yield from ((offset, entry.target) for offset in range(entry.start, entry.end, 2))

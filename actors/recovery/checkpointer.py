@@ -42,6 +42,7 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
+from .blocking_advice import BlockingAdvice
 from .blocking_analysis import BlockingAnalysis
 from .commit_watchdog import CommitWatchdog
 from .durability import abort_actor
@@ -129,7 +130,9 @@ class Checkpointer:
         """None until this incarnation has written a preamble."""
         self._origin_key: tuple[object, ...] = ()
         self.watchdog = CommitWatchdog(context, parts.commits, self._write_snapshot)
-        self.analysis = BlockingAnalysis(instance)
+        self.analysis = BlockingAnalysis(instance, runtime.objects.read_held)
+        self._advice = BlockingAdvice(runtime, instance.class_name, parts.commits)
+        self._encode_s = 0.0
         self._snapshot: _Snapshot | None = None
         self._protected: set[ObjectId] | None = None
         """The objects of the last checkpoint, or None if no snapshot can follow that."""
@@ -257,12 +260,26 @@ class Checkpointer:
 
     # -- Snapshots -------------------------------------------------------------------------------
 
-    def defer(self, following: ActorCall) -> None:
+    def defer(self, finished: ActorCall, following: ActorCall, *, was_quick: bool) -> None:
         """Let the dirty calls share the next call's checkpoint if possible, or else commit them."""
-        if self._may_skip_snapshot() and self.analysis.cannot_block(following):
+        analysis = self.analysis
+        if not (was_quick or analysis.has_only_computed or self._proves_computation(finished)):
+            self.commit()  # It may have done I/O, which a crash of the next call must not repeat.
+            self._count_pickle(finished)
+        elif self._may_skip_snapshot() and analysis.cannot_block(following):
             following.is_pinned, self._snapshot = True, None
             self._commits.require_checkpoint()  # Only a snapshot would show that a call is a read.
-            return
+            if analysis.declaration(following) is False:
+                self._advice.on_trusted(following)
+        else:
+            self._snapshot_or_commit()
+            self._count_pickle(following)
+
+    def _proves_computation(self, finished: ActorCall) -> bool:
+        is_worthwhile = self._takes_snapshots and self.analysis.state_bytes > _COMPARED_BYTES
+        return is_worthwhile and self.analysis.cannot_block(finished)
+
+    def _snapshot_or_commit(self) -> None:
         started_at = _now()
         if (snapshot := self._take_snapshot()) is None:
             self.commit()
@@ -270,7 +287,12 @@ class Checkpointer:
             self._snapshot = snapshot
             self._commits.record_delay(_now() - started_at)
             self.watchdog.lend()
-        self.analysis.debt_s -= _now() - started_at
+
+    def _count_pickle(self, cause: ActorCall) -> None:
+        """Account for the last pickle, which only a call that may block has made necessary."""
+        self.analysis.debt_s -= self._encode_s
+        if self._takes_snapshots and self.analysis.declaration(cause) is None:
+            self._advice.on_pickled(cause, self._encode_s)
 
     def _may_skip_snapshot(self) -> bool:
         has_sync = self._durability is not None or self._output_commit is not None
@@ -534,11 +556,13 @@ class Checkpointer:
         """Encode the state, with a shard's changed rows, or set `failure` and return None."""
         instance = self._instance
         store_of(instance.value).before_checkpoint()
+        started_at = _now()
         try:
             encoded = self._version.codec.encode(instance.value, instance.transient)
         except errors.SerializationError as error:
             self._report_failure(error)
             return None
+        self._encode_s = _now() - started_at
         if self._log.is_replayed:
             self._log_bytes_max = max(LOG_BYTES_MAX, encoded.nbytes)
         return encoded

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from zray.client.actor_client import STREAMING
 from zray.journal.checkpoints import Reply
+from zray.protocol.method_names import MethodField
 from zray.protocol.outcome import RECORD
 from zray.serialization.instance_state import EncodedState
 from zray.serialization.stored_code import used as used_code
@@ -193,8 +194,10 @@ class JournaledExecutor(PlainExecutor):
         if not (self._log.is_replayed or call.is_pinned):
             self._checkpointer.analysis.on_unchecked_call(call)
         if commits.is_dirty:
-            if is_replayable and self._shares_checkpoint(call):
-                self._checkpointer.defer(self._log.queue[0])
+            method = call.method if type(call.method) is str else call.target.method
+            if is_replayable and self._shares_checkpoint(method):
+                following = self._log.queue[0]
+                self._checkpointer.defer(call, following, was_quick=commits.was_quick(method))
             else:
                 self._checkpointer.commit()
 
@@ -216,16 +219,13 @@ class JournaledExecutor(PlainExecutor):
             self._archive.write_code()
             tracker.resume()
 
-    def _shares_checkpoint(self, call: ActorCall) -> bool:
+    def _shares_checkpoint(self, method: MethodField) -> bool:
         """Time a finished call, and return whether its checkpoint may wait for the next call."""
         log, now = self._log, _now()
-        method = call.method if type(call.method) is str else call.target.method
         self._commits.record_run(method, now - log.started_at)
         log.started_at = now
         if not log.queue or self._commits.completed - self._commits.checkpointed >= BATCH_MAX:
             return False
-        if not (self._commits.was_quick(method) or self._checkpointer.analysis.has_result):
-            return False  # It may have done I/O, which a crash of the next call must not repeat.
         following, policy_of = log.queue[0], self._instance.mailbox.policy_of
         if policy_of and (policy := policy_of(following)) and policy.batch_size:
             return False  # That call may wait for its batch to fill.

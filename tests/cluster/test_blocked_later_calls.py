@@ -1,6 +1,8 @@
 """The reply of a finished call does not wait for a later call that blocks."""
 
 import asyncio
+import enum
+import itertools
 import os
 import random
 import time
@@ -195,3 +197,149 @@ def test_the_crash_of_a_later_call_repeats_no_slow_outside_effect(tmp_path):
     mailer, _same = create("single", Mailer, tmp_path)
     zray.get([mailer.send.remote(number) for number in range(6)])
     assert (tmp_path / "sent").read_text() == "012345"
+
+
+class Ledger(Index):
+    def __init__(self):
+        super().__init__()
+        self.rows = {number: str(number) for number in self.rows}
+
+    def put(self, _value):
+        self.count += 1
+        return self.count
+
+    def trim(self):
+        while len(self.rows) > 30_000:
+            self.rows.popitem()
+
+    @zray.method(may_block=True)
+    def trim_knowingly(self):
+        self.trim()
+
+    @zray.method(may_block=False)
+    def trim_declared(self, sink=None, gate=""):
+        self.trim()
+        if gate:
+            wait_until(lambda: os.path.exists(gate))
+        self.count += 1
+        return self.count if sink is None else (self.count, zray.get(sink.add.remote()))
+
+
+class Color(enum.Enum):
+    RED = 1
+
+
+@pytest.mark.parametrize("kind", ["enum", "path", "function", "objects", "result", "stored result"])
+def test_an_argument_that_is_data_costs_no_pickle(kind, tmp_path):
+    class Size(enum.Enum):
+        LARGE = 1
+
+    ledger, _same = create("single", Ledger, tmp_path)
+    values = {
+        "enum": [Size.LARGE, Color.RED],
+        "path": tmp_path,
+        "function": lambda: kind,
+        "objects": [Ticket() for _ in range(500)],  # Their load is not quick.
+        "result": zray.remote(lambda: Color.RED).remote(),
+        "stored result": zray.remote(lambda: np.ones(30_000)).remote(),
+    }
+    zray.get([ledger.put.remote(values[kind]) for _ in range(600)])
+    assert zray.get(ledger.read.remote())[1] < 400
+
+
+class Ticket:
+    loads = 0
+
+    def __init__(self):
+        self.seat = 1
+
+    def __setstate__(self, _state):
+        Ticket.loads += 1
+        self.number = Ticket.loads
+
+
+class Gated:
+    def __init__(self, gate):
+        self.gate = gate
+
+    def __reduce__(self):
+        return await_gate, (self.gate,)
+
+
+def await_gate(gate):
+    while gate and not os.path.exists(gate):
+        time.sleep(0.005)
+
+
+def test_an_argument_is_loaded_once(tmp_path):
+    class Office(Index):
+        def number_of(self, ticket):
+            return ticket.number
+
+    office, _same = create("single", Office, tmp_path)
+    numbers = zray.get([office.number_of.remote(Ticket()) for _ in range(500)])
+    assert numbers == [*range(1, 501)]
+
+
+def test_a_reply_does_not_wait_for_the_load_of_a_later_argument(tmp_path):
+    ledger, _same = create("single", Ledger, tmp_path)
+    zray.get([ledger.put.remote(Gated("")) for _ in range(3)])
+    zray.get([ledger.put.remote(1) for _ in range(297)])
+    refs = [ledger.put.remote(each) for each in [1] * 30 + [Gated(str(tmp_path / "gate"))]]
+    try:
+        assert zray.get(refs[-2], timeout=10) == 330
+    finally:
+        (tmp_path / "gate").touch()
+
+
+@pytest.mark.parametrize("kind", ["single", "shared", "durable"])
+def test_declared_calls_share_a_pickle_and_run_once_although_some_send(kind, tmp_path):
+    ledger, _same = create(kind, Ledger, tmp_path)
+    sink = zray.remote(recovery="state", num_cpus=0)(Relay).remote()
+    zray.get([ledger.trim_declared.remote() for _ in range(1000)])
+    pid, pickles = zray.get(ledger.read.remote())
+    assert pickles < 400
+    refs = [ledger.trim_declared.remote(None if n % 5 else sink) for n in range(1, 501)]
+    zray.get(refs[100])
+    os.kill(pid, 9)
+    assert zray.get(refs) == [1000 + n if n % 5 else (1000 + n, n // 5) for n in range(1, 501)]
+
+
+def test_an_actor_says_once_that_pickles_take_its_time(tmp_path, capfd):
+    ledger, _same = create("single", Ledger, tmp_path)
+    for method in (ledger.trim_knowingly, ledger.trim_declared):
+        zray.get([method.remote() for _ in range(1000)])
+    output = []
+
+    def has_warned():
+        zray.get([ledger.trim.remote() for _ in range(1000)])
+        output.append(capfd.readouterr().err)
+        return "may_block=False" in "".join(output)
+
+    wait_until(has_warned, timeout_s=60)
+    has_warned()
+    (line,) = (each for each in "".join(output).splitlines() if "may_block" in each)
+    assert "trim()" in line
+
+
+def test_a_declared_method_that_waits_gets_a_warning(tmp_path, capfd):
+    ledger, _same = create("single", Ledger, tmp_path)
+    zray.get([ledger.trim_declared.remote() for _ in range(300)])
+    for attempt in itertools.count():  # A commit may happen to precede the waiting call.
+        gate = tmp_path / f"gate{attempt}"
+        refs = [ledger.trim_declared.remote(gate=each) for each in [""] * 30 + [str(gate)]]
+        if not zray.wait([refs[-2]], timeout=1)[0]:
+            break
+        gate.touch()
+    wait_until(lambda: "Ledger.trim_declared has may_block=False" in capfd.readouterr().err)
+    gate.touch()
+    assert zray.get(refs[-1]) == 331 + 31 * attempt
+
+
+def test_a_declaration_that_cannot_hold_is_refused(tmp_path):
+    with pytest.raises(zray.errors.OptionError, match="generator"):
+        zray.method(may_block=False)(lambda _self: (yield))
+    with pytest.raises(zray.errors.OptionError, match="batch_size"):
+        zray.method(may_block=False, batch_size=2)
+    with pytest.raises(zray.errors.OptionError, match=r"set it in @zray\.method"):
+        create("single", Ledger, tmp_path)[0].trim.options(may_block=False)

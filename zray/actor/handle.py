@@ -279,6 +279,7 @@ class ActorMethod(CalledWithOptions):
         parsed.refuse(
             ("stall_timeout",), "protects the actor's other callers: set it in @zray.method"
         )
+        parsed.refuse(("may_block",), "describes the method's code: set it in @zray.method")
         returns = (
             self._returns if parsed.num_returns is None else returns_of(parsed.num_returns, None)
         )

@@ -274,6 +274,13 @@ class StoreClient:
         result, unpin = self._pin(key, self._connection.session.results[key])
         return result if unpin is None else self._view(result, unpin)
 
+    def read_held(self, stored_id: ObjectId) -> bytes | memoryview | None:
+        """Return the blob of an object that this process holds in its node's store, or None."""
+        session = self._connection.session
+        key = session.references.ref_key_of(stored_id)
+        is_held = session.results.get(key, outcome.REMOTE_OUTCOME)[0] == _STORED
+        return self.read_encoded(key) if is_held else None
+
     def _read(self, key: RefKey, result: bytes, writable: bool) -> Any:
         result, unpin = self._pin(key, result)
         if unpin is None:

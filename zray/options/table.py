@@ -212,6 +212,12 @@ _ROWS = (
         "In @zray.method, for a generator: the actor ends the stream with StreamStalledError if its"
         " reader has taken no item, and another call has waited, for this long. None means 20 s.",
     ),
+    Option(
+        "may_block", "bool", {"method": None}, validators.boolean,
+        'In @zray.method: False declares that the method only computes, so a "state" actor need not'
+        " pickle its state before each pipelined call. True declares that it may wait. None leaves"
+        " that to an analysis of its code.",
+    ),
     # Failures.
     Option(
         "max_retries", "integer >= -1", {"task": 3}, validators.integer_from(-1),
@@ -778,8 +784,14 @@ class MethodOptions(_Options):
     batch_wait: float | None
     stall_timeout: float | None
     any_attempt: bool | None
+    may_block: bool | None
 
     def _check_consistency(self) -> None:
+        if self.may_block is False and self.batch_size is not None:
+            raise OptionError(
+                "may_block=False contradicts batch_size: a batch may wait to fill",
+                option="may_block",
+            )
         if self.batch_wait is not None and self.batch_size is None:
             raise OptionError("batch_wait needs batch_size", option="batch_wait")
 

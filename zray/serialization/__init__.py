@@ -24,6 +24,7 @@ Code that is pickled by value:
     set_literals.py       keeps the order of set literals the same in each load
     sentinels.py          preserves the identity of a class's sentinel objects
     closures.py           sends a function's code once, and its variables with each value
+    named_code.py         finds the code that a pickle names, without loading it
     closure_tasks.py      runs all closures of one code object as one remote function
     sources.py            sends source text, for tracebacks
     sys_path.py           sends entries that were added to sys.path

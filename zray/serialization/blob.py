@@ -270,7 +270,7 @@ def copy_into(dest: memoryview, source: memoryview) -> None:
     helper.join()
 
 
-def pickle_in(data: bytes) -> bytes:
+def pickle_in(data: bytes | memoryview) -> bytes | memoryview:
     """Return the in-band pickle of a blob, or b"" if its codec has none."""
     if data[0] == _PICKLE_TAG:
         return data

@@ -23,7 +23,6 @@ from enum import Enum
 from functools import lru_cache, partial
 from gc import get_referents
 from io import BytesIO
-from itertools import pairwise
 from operator import attrgetter, is_
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -374,14 +373,9 @@ def may_load_class(data: bytes) -> bool:
     return pickle.EXT2 + _LOAD_CLASS_CODE.to_bytes(2, "little") in data
 
 
-def classes_in(data: bytes) -> list[type[Any]]:
-    """Return the by-value classes of a pickle without loading it. A new one raises KeyError."""
-    from pickletools import genops
-
-    operations = genops(data) if may_load_class(data) else ()
-    return [
-        cls
-        for (opcode, code, _), (_, digest, _) in pairwise(operations)
-        if opcode.name == "EXT2" and code == _LOAD_CLASS_CODE
-        for cls, _state in _loaded[_cache_key(digest or b"")].pairs
-    ]
+def classes_of(digest: bytes) -> list[type[Any]]:
+    """Return the classes of a definition, or nothing if load_class() would have to fetch it."""
+    key = _cache_key(digest)
+    if (known := _sent_by_digest.get(key)) is not None:
+        return known.snapshot.classes
+    return [cls for cls, _state in _loaded[key].pairs] if key in _loaded else []

@@ -106,6 +106,12 @@ def _empty_cells(code: CodeType) -> tuple[CellType, ...]:
     return tuple([CellType() for _name in code.co_freevars])
 
 
+def template_of(digest: bytes) -> FunctionType:
+    """Return the immutable part of a function, or raise KeyError if this process lacks it."""
+    template: FunctionType = _templates[digest][0]
+    return template
+
+
 def make_function(digest: bytes, namespace: dict[str, Any]) -> FunctionType:
     """Return a new function from a template. Stored pickles name this function."""
     known = _templates.get(digest)

@@ -59,17 +59,24 @@ wrappers: dict[type[Any], Callable[[Any], Any]] = {}
 """Functions by exact type that return the wrapped function, or None if more may change."""
 
 
-def is_immutable(value: Any) -> bool:
-    """Return whether the pickle of a value can never change."""
-    kind = type(value)
+def immutable_base(kind: type[Any]) -> type[Any] | None:
+    """Return the class of the allow-list that a type is or extends."""
     # The type's own module selects the entry, so that a user's subclass never matches.
     package = str(kind.__module__).partition(".")[0]
     for name in _IMMUTABLE_TYPES.get(package, ()):
-        if issubclass(kind, getattr(sys.modules.get(package), name, ())):
-            if name == "dtype":  # The fields of a structured dtype can be renamed.
-                return value.base.names is None and not value.metadata
-            return name != "date" or getattr(value, "tzinfo", None) is None
-    return False
+        base: type[Any] | None = getattr(sys.modules.get(package), name, None)
+        if base is not None and issubclass(kind, base):
+            return base
+    return None
+
+
+def is_immutable(value: Any) -> bool:
+    """Return whether the pickle of a value can never change."""
+    if (base := immutable_base(type(value))) is None:
+        return False
+    if base.__name__ == "dtype":  # The fields of a structured dtype can be renamed.
+        return value.base.names is None and not value.metadata
+    return base.__name__ != "date" or getattr(value, "tzinfo", None) is None
 
 
 _ATOMS = frozenset((int, float, bool, type(None), type(Ellipsis), type(NotImplemented)))

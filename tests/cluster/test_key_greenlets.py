@@ -1,0 +1,102 @@
+"""A key waits for other keys from inside the greenlet of a library."""
+
+import gevent
+import pytest
+from greenlet import getcurrent, gettrace, greenlet
+
+import zray
+from zray import errors
+
+pytestmark = [pytest.mark.slow, pytest.mark.introspection, pytest.mark.usefixtures("node")]
+
+
+def nested(function):
+    own = greenlet(lambda: (function(), getcurrent()))
+    value, finisher = own.switch()
+    assert finisher is own
+    return value
+
+
+def as_generator(function):
+    def produce():
+        for _ in range(2):
+            getcurrent().parent.switch(function())
+
+    own = greenlet(produce)
+    return max(own.switch(), own.switch())
+
+
+RUNNERS = {
+    "nested": nested,
+    "twice": lambda function: nested(lambda: nested(function)),
+    "generator": as_generator,
+    "gevent": lambda function: gevent.spawn(function).get(),
+}
+
+
+@zray.remote(num_cpus=0)
+def read(product):
+    return zray.get(product.read.remote())
+
+
+class Product:
+    def __init__(self, key):
+        self.price = len(key)
+
+    def read(self):
+        return self.price
+
+    def add(self, runner, first, *others):
+        def ask():
+            return zray.get(first.add.remote(runner, *others) if others else first.read.remote())
+
+        self.price += RUNNERS[runner](ask)
+        return self.price
+
+    def read_through_task(self, other):
+        return nested(lambda: zray.get(read.remote(other)))
+
+    def has_tracer(self):
+        return gettrace() is not None
+
+
+class AsyncProduct(Product):
+    async def read(self):
+        return self.price
+
+
+def create(cls, tmp_path, **options):
+    return zray.KeyedActors(cls, name=tmp_path.name, shards=1, num_cpus=0, **options)
+
+
+@pytest.mark.parametrize("cls", [Product, AsyncProduct])
+@pytest.mark.parametrize("runner", RUNNERS)
+def test_the_wait_gets_the_value(cls, runner, tmp_path):
+    keys = create(cls, tmp_path)
+    refs = [keys["a" * size].add.remote(runner, keys["rice"]) for size in (1, 2, 3, 1)]
+    assert zray.get(refs, timeout=60) == [5, 6, 7, 9]
+    assert not zray.get(keys["a"].has_tracer.remote())
+
+
+@pytest.mark.parametrize("runner", ["nested", "twice"])
+def test_the_awaited_key_waits_in_a_greenlet_too(runner, tmp_path):
+    keys = create(Product, tmp_path)
+    assert zray.get(keys["a"].add.remote(runner, keys["bb"], keys["rice"]), timeout=60) == 7
+
+
+def test_the_wait_lets_a_task_call_the_shard(tmp_path):
+    keys = create(Product, tmp_path, interleave=True)
+    assert zray.get(keys["a"].read_through_task.remote(keys["rice"]), timeout=60) == 4
+
+
+def test_a_real_cycle_raises(tmp_path):
+    keys = create(Product, tmp_path)
+    with pytest.raises(errors.DeadlockError, match="waits for"):
+        zray.get(keys["a"].add.remote("nested", keys["bb"], keys["a"]), timeout=60)
+
+
+def test_two_keys_cannot_be_inside_one_scheduler(tmp_path):
+    keys = create(Product, tmp_path)
+    with pytest.raises(errors.DeadlockError, match="inside a greenlet of gevent"):
+        zray.get(keys["a"].add.remote("gevent", keys["bb"], keys["rice"]), timeout=60)
+    assert zray.get(keys["a"].add.remote("gevent", keys["bb"]), timeout=60) == 3
