@@ -10,17 +10,16 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import faulthandler
 import gc
 import json
 import os
-import signal
 import sys
 import threading
 from typing import Any
 
 from zray import errors
 from zray.host import installation, log_stream, node_directory
+from zray.host.fault_handler import install_fault_handler
 from zray.host.malloc_tuning import retain_freed_memory
 from zray.host.paths import journal_directory
 from zray.host.thread_excepthook import install_thread_excepthook
@@ -52,8 +51,7 @@ def main() -> int:
     log_stream.install()
     install_thread_excepthook()
     retain_freed_memory()
-    faulthandler.enable()
-    faulthandler.register(signal.SIGUSR1, all_threads=True)
+    install_fault_handler()
     gc.disable()  # Imports leave little garbage, and collections would slow them down.
     if arguments.what == "gcs":
         from .gcs.server import serve as serve_gcs

@@ -7,13 +7,13 @@ A worker needs a new interpreter if its runtime_env cannot be applied to a fork
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import os
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, NoReturn
 
+from zray.host.fault_handler import install_fault_handler
 from zray.host.thread_excepthook import install_thread_excepthook
 
 from ..runtime_env.preload import PreloadedModules
@@ -73,8 +73,7 @@ def prepare() -> None:
     signal.signal(signal.SIGINT, lambda _number, _frame: None)
     sys.stdout, sys.stderr = standard_stream(1), standard_stream(2)
     install_thread_excepthook()
-    faulthandler.enable()
-    faulthandler.register(signal.SIGUSR1, all_threads=True)
+    install_fault_handler()
 
 
 def redirect_output(outputs: tuple[int, int]) -> None:

@@ -5,6 +5,7 @@ backup_file.py        The file format of a GCS backup.
 boot_clock.py         A monotonic clock that also runs during a suspend.
 descendants.py        Traces processes to the worker that has started them.
 disk_reserve.py       The free space that a node keeps for journals and the GCS.
+fault_handler.py      Prints a process's stacks at a fatal signal.
 fsync.py              Makes directory entries durable.
 gitignore.py          Matches paths against gitignore patterns.
 installation.py       Keeps running processes on their release if zray's files are replaced.

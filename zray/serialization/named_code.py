@@ -42,7 +42,7 @@ def named_in(data: bytes | memoryview) -> list[Any]:
     pickled = bytes(inband)
     found = _globals_in(pickled) if _GLOBAL in pickled else []
     for digest in _DIGESTS.findall(pickled):
-        found += class_cache.classes_of(digest) or [closures.template_of(digest)]
+        found.extend(class_cache.classes_of(digest) or (closures.template_of(digest),))
     if any(each is getattr for each in found):  # It loads a method, or the member of an enum.
         names = _decoded(_STRINGS.findall(pickled))
         found = [each for each in found if each is not getattr]

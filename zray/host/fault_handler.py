@@ -1,0 +1,14 @@
+"""Makes a process print its Python stacks at a fatal signal, and at SIGUSR1."""
+
+import faulthandler
+import signal
+import sys
+
+
+def install_fault_handler() -> None:
+    # An error quotes the end of the log, from which a C stack would displace the cause.
+    if sys.version_info >= (3, 14):
+        faulthandler.enable(c_stack=False)
+    else:
+        faulthandler.enable()
+    faulthandler.register(signal.SIGUSR1, all_threads=True)
