@@ -6,6 +6,9 @@
     quick       It stays in `scripts/test`, whatever else makes it slow. This is for one short test
                 of each feature. Any other fast test fails if it starts a node.
     mandatory   CI runs it every time, although CI only samples the slow tests.
+    introspection
+                It tests code that reads bytecode, frames or private state, so CI runs it every time
+                on two versions of Python. INTROSPECTION gives this marker, and so may a file.
     no_retry    CI never tries it again, because an oracle has judged its result.
     long        Only `--long` runs it. It may start nodes.
 
@@ -21,6 +24,123 @@ _SLOW = ("tests/house/", "tests/sim/", "tests/whitebox/")
 _MANDATORY = ("tests/house/", "tests/property/", "tests/sim/", "tests/typing/")
 _NO_RETRY = ("tests/chaos/", "tests/differential/", "tests/property/", "tests/sim/")
 
+_INTERRUPTS = ["whitebox/cluster/test_interrupted.py"]
+INTROSPECTION = {
+    "actors/current_task.py": ["actors/test_current_task.py"],
+    "actors/keyed/fibers.py": ["cluster/test_plain_waits.py"],
+    "actors/lifecycle/init_rerun.py": ["cluster/test_upgrade_background.py"],
+    "actors/methods/awaited_calls.py": ["cluster/test_wait_cycles.py"],
+    "actors/methods/background_errors.py": ["actors/methods/test_background_errors.py"],
+    "actors/methods/background_work.py": [
+        "cluster/test_shared_clients.py",
+        "cluster/test_upgrade_concurrent.py",
+    ],
+    "actors/methods/consumers.py": ["cluster/test_upgrade_background.py"],
+    "actors/methods/exit_requests.py": [
+        "compat/test_actor_exit.py::test_an_actor_exits_even_if_",
+        "compat/test_actor_exit.py::test_a_method_may_catch_",
+    ],
+    "actors/methods/references.py": ["cluster/test_shared_clients.py"],
+    "actors/methods/resources.py": ["cluster/test_upgrade_background.py"],
+    "actors/methods/self_waits.py": [
+        "actors/methods/test_self_waits.py",
+        "cluster/test_self_waits.py",
+    ],
+    "actors/process/worker_process.py": ["compat/test_actor_exit.py::test_atexit_handlers_"],
+    "actors/recovery/blocking_analysis.py": [
+        "actors/recovery/test_blocking_analysis.py",
+        "cluster/test_blocked_later_calls.py",
+    ],
+    "actors/recovery/captured_values.py": ["cluster/test_notebook_reruns.py"],
+    "actors/recovery/recorded_clocks.py": ["cluster/test_steps.py::test_what_a_step_reads_"],
+    "actors/recovery/rng_state.py": ["actors/recovery/test_rng_state.py"],
+    "actors/recovery/step_values.py": [
+        "cluster/test_steps.py::test_a_local_client_",
+        "cluster/test_steps.py::test_a_repeat_loses_no_change_",
+        "cluster/test_steps.py::test_a_repeat_never_loses_",
+        "cluster/test_steps.py::test_a_step_may_read_",
+        "cluster/test_steps.py::test_clients_",
+    ],
+    "actors/result_batcher.py": ["actors/test_result_batcher.py"],
+    "actors/runtime_env/fork_safety.py": [
+        "actors/runtime_env/test_accelerators.py",
+        "cluster/test_preload.py",
+    ],
+    "actors/tasks/cancellation.py": ["actors/tasks/test_cancellation.py"],
+    "actors/telemetry/breakpoint_hook.py": ["cluster/test_breakpoints.py"],
+    "actors/telemetry/debugger.py": ["cluster/test_breakpoints.py"],
+    "actors/telemetry/signals.py": ["whitebox/multinode/test_deadlock_warnings.py"],
+    "actors/telemetry/slow_imports.py": ["cluster/test_preload.py"],
+    "actors/telemetry/stack_dump.py": ["actors/methods/test_dispatcher.py"],
+    "actors/telemetry/task_stats.py": ["actors/telemetry/test_task_stats.py"],
+    "zray/actor/handle.py": _INTERRUPTS,
+    "zray/alias/import_hooks.py": [
+        "compat/test_names.py::test_importing_",
+        "whitebox/test_alias_names.py",
+    ],
+    "zray/api.py": _INTERRUPTS,
+    "zray/client/asyncio_futures.py": ["zray/client/test_asyncio_futures.py"],
+    "zray/client/buffer_pool.py": _INTERRUPTS,
+    "zray/client/code_holders.py": [
+        "whitebox/multinode/test_stored_code.py::test_a_running_program_"
+    ],
+    "zray/client/connection.py": _INTERRUPTS,
+    "zray/client/debug_state.py": ["zray/client/test_debug_state.py"],
+    "zray/client/deferred_calls.py": _INTERRUPTS,
+    "zray/client/own_modules.py": ["cluster/test_reload.py::test_new_work_follows_"],
+    "zray/client/receiver.py": _INTERRUPTS,
+    "zray/client/rpc.py": _INTERRUPTS,
+    "zray/client/sender.py": _INTERRUPTS,
+    "zray/client/wait.py": _INTERRUPTS,
+    "zray/compat/fingerprint.py": ["zray/compat/test_fingerprint.py"],
+    "zray/compat/legacy_content_hash.py": ["actors/test_result_checksums.py"],
+    "zray/embedding/embedded.py": ["zray/embedding/test_embedded.py"],
+    "zray/embedding/serving.py": ["cluster/test_served.py"],
+    "zray/groups/fan_out.py": _INTERRUPTS,
+    "zray/interrupts/locks.py": _INTERRUPTS,
+    "zray/interrupts/reentrancy.py": [
+        "whitebox/cluster/test_interrupted.py",
+        "whitebox/cluster/test_user_code_marks.py",
+    ],
+    "zray/protocol/knobs.py": ["zray/protocol/test_knobs.py"],
+    "zray/refs.py": ["cluster/test_api_await.py"],
+    "zray/remote_function.py": _INTERRUPTS,
+    "zray/serialization/bindings.py": [
+        "zray/serialization/test_stored_names.py",
+        "cluster/test_stored_names.py",
+    ],
+    "zray/serialization/child_processes.py": ["cluster/test_child_processes.py"],
+    "zray/serialization/class_cache.py": ["zray/serialization/test_class_cache.py"],
+    "zray/serialization/contained_refs.py": ["zray/serialization/test_contained_refs.py"],
+    "zray/serialization/contents.py": ["zray/serialization/test_content_hash.py"],
+    "zray/serialization/definitions.py": [
+        "zray/serialization/test_functions.py",
+        "zray/serialization/test_like_cloudpickle.py",
+    ],
+    "zray/serialization/exception_fields.py": ["zray/serialization/test_exceptions.py"],
+    "zray/serialization/functions.py": ["zray/serialization/test_functions.py"],
+    "zray/serialization/inspect.py": ["zray/serialization/test_inspect.py"],
+    "zray/serialization/pickler.py": ["zray/serialization/test_blob.py"],
+    "zray/serialization/reducers.py": ["zray/serialization/test_blob.py"],
+    "zray/serialization/sentinels.py": ["zray/serialization/test_like_cloudpickle.py"],
+    "zray/serialization/snapshots.py": ["zray/serialization/test_class_cache.py"],
+    "zray/serialization/sources.py": ["zray/serialization/test_sources.py"],
+    "zray/serialization/start_hook.py": ["zray/serialization/test_start_hook.py"],
+    "zray/serialization/tensors.py": [
+        "zray/serialization/test_instance_state.py",
+        "zray/serialization/test_tensors.py",
+    ],
+    "zray/util/joblib_batch.py": [
+        "cluster/test_util_joblib.py::test_calls_reach_a_multiprocessing_"
+    ],
+}
+"""The tests of each module that reads bytecode, frames or private state.
+
+A test is a file below tests/, or `FILE::PREFIX` if most of a slow file tests something else.
+tests/house/test_introspection.py checks this table.
+"""
+_INTROSPECTION = tuple(f"tests/{each}" for tests in INTROSPECTION.values() for each in tests)
+
 
 def implied_markers(item: pytest.Item) -> Iterator[str]:
     """Yield the markers that follow from a test's fixtures, kind and directory."""
@@ -31,6 +151,8 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
     is_simulated = is_state_machine(item) or item.get_closest_marker("sim") is not None
     if is_simulated or item.nodeid.startswith(_MANDATORY):
         yield "mandatory"
+    if item.nodeid.startswith(_INTROSPECTION):
+        yield "introspection"
     is_generated = getattr(item.obj, "is_hypothesis_test", False)
     if is_simulated or is_generated or item.nodeid.startswith(_NO_RETRY):
         yield "no_retry"
