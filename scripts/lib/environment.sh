@@ -2,6 +2,7 @@
 #
 #   ensure_environment EXTRA…     sets $python to an interpreter with zray and those extras
 #   use_releases newest|oldest    selects a separate environment; call it first
+#   use_python 3.N                selects a separate environment of that version; call it next
 #
 # .venv has the releases pinned in scripts/lib/versions.txt, so that a commit behaves the same at
 # any time. Each installed extra leaves a stamp with a checksum of its inputs, which makes a second
@@ -15,7 +16,9 @@ venv="$root/.venv"
 python="$venv/bin/python"
 versions=scripts/lib/versions.txt
 releases=written
-pythons=(python3 python3.14 python3.13 python3.12 python3.11)
+named_python=${ZRAY_PYTHON:-}
+conda_version=""
+pythons=(python3 python3.15 python3.14 python3.13 python3.12 python3.11)
 pythons_for_uv=">=3.11"
 
 say() { printf '%s\n' "$*" >&2; }
@@ -29,12 +32,12 @@ is_new_enough() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/d
 # Run each candidate, because pyenv keeps shims of disabled versions on PATH.
 find_python() {
   local candidate
-  if [ -n "${ZRAY_PYTHON:-}" ]; then pythons=("$ZRAY_PYTHON"); fi
+  if [ -n "$named_python" ]; then pythons=("$named_python"); fi
   for candidate in "${pythons[@]}"; do
     if is_new_enough "$candidate"; then printf '%s\n' "$candidate"; return; fi
   done
-  [ -z "${ZRAY_PYTHON:-}" ] ||
-    die "ZRAY_PYTHON=$ZRAY_PYTHON is not Python 3.11 or newer: $("$ZRAY_PYTHON" --version 2>&1)"
+  [ -z "$named_python" ] ||
+    die "ZRAY_PYTHON=$named_python is not Python 3.11 or newer: $("$named_python" --version 2>&1)"
   die "zray needs Python 3.11 or newer; found $(python3 --version 2>&1 || echo none)." \
     "Install one, or name one: ZRAY_PYTHON=/path/to/python3.12 $0"
 }
@@ -47,17 +50,44 @@ use_releases() {
   if [ "$1" = oldest ]; then pythons=(python3.11 python3.12 python3) pythons_for_uv=3.11; fi
 }
 
-# An environment that was created with a different ZRAY_PYTHON must be recreated.
+# ZRAY_PYTHON keeps its value, or a script that this one starts would recreate .venv.
+use_python() {
+  [[ "$1" =~ ^3\.(1[1-9]|[2-9][0-9])$ ]] ||
+    die "--python needs a version from 3.11 on, such as 3.14, and got '$1'."
+  venv="$venv-$1"
+  python="$venv/bin/python"
+  named_python="$root/.venv-conda/$1/bin/python"
+  if [ -x "$named_python" ] || command -v micromamba >/dev/null; then
+    conda_version=$1
+  else
+    named_python="python$1"
+    is_new_enough "$named_python" || die "--python $1 needs micromamba or python$1 on PATH."
+  fi
+}
+
+install_conda_python() {
+  local prefix="${named_python%/bin/python}"
+  if [ -e "$prefix/.zray-complete" ] && is_new_enough "$named_python"; then return; fi
+  say "Installing Python $conda_version into ${prefix#"$root/"} …"
+  rm -rf "$prefix"
+  timeout 300 micromamba create --quiet --yes --override-channels -c conda-forge \
+    --prefix "$prefix" "python=$conda_version" >&2 ||
+    die "micromamba could not install Python $conda_version; see above."
+  touch "$prefix/.zray-complete"
+}
+
+# An environment that was created with a different interpreter must be recreated.
 is_of_the_python_named() {
-  [ -z "${ZRAY_PYTHON:-}" ] || [ "$(cat "$venv/.zray-python" 2>/dev/null)" = "$ZRAY_PYTHON" ]
+  [ -z "$named_python" ] || [ "$(cat "$venv/.zray-python" 2>/dev/null)" = "$named_python" ]
 }
 
 make_venv() {
   local base
   rm -rf "$venv"
+  if [ -n "$conda_version" ]; then install_conda_python; fi
   if command -v uv >/dev/null 2>&1; then
     # --seed adds pip, so that the environment can be repaired without uv.
-    uv venv --quiet --seed --python "${ZRAY_PYTHON:-$pythons_for_uv}" "$venv" && return
+    uv venv --quiet --seed --python "${named_python:-$pythons_for_uv}" "$venv" && return
     say "uv could not make an environment; trying python3 -m venv."
     rm -rf "$venv"
   fi
@@ -88,13 +118,13 @@ install_extras() {
 
 ensure_environment() {
   local extra stamp wanted missing=""
-  # The lock serializes concurrent runs. It is on a file that always exists, and no child process
-  # inherits it.
-  exec 9<pyproject.toml
+  # The lock serializes concurrent installations into one environment. No child process inherits it.
+  mkdir -p build
+  exec 9>"build/${venv##*/}.lock"
   if command -v flock >/dev/null 2>&1; then flock 9; fi
   if ! is_new_enough "$python" || ! is_of_the_python_named; then
     make_venv 9<&-
-    printf '%s\n' "${ZRAY_PYTHON:-}" >"$venv/.zray-python"
+    printf '%s\n' "$named_python" >"$venv/.zray-python"
   fi
   wanted=$(cat pyproject.toml "$versions" | cksum)
   for extra in "$@"; do

@@ -1,7 +1,13 @@
 # Installs what any test needs, for .ci/run and `scripts/test --all`. Source it after
-# environment.sh. It installs system packages only for root on Debian.
+# environment.sh, and call ensure_full_environments. It installs system packages only for root on
+# Debian.
 
 export CI="${CI:-true}"
+
+# The whole suite runs on the oldest version, and on the newest one for which PyTorch has a build.
+suite_pythons=(3.11 3.14)
+# These platforms run the tests with the marker `introspection` in addition to the smoke suite.
+introspection_pythons=(3.15)
 
 # The tests of separate hosts need `ip` and `nft`, those of other languages need a C compiler and
 # Node.js, and those of the dashboard need Chromium. Without them a test is skipped, or fails under
@@ -28,28 +34,37 @@ install_programs() {
 install_programs &
 "${ZRAY_PYTHON:-python3}" -c "import ensurepip" 2>/dev/null || wait
 
-# The tests of tensors need PyTorch, which the fast tier does not install: it is a large download.
-ensure_environment dev test
 add() {
   "$python" -m pip install --quiet --disable-pip-version-check --no-compile "$@" ||
-    die "$* could not be installed, and the tests that need it would be skipped."
+    die "$* could not be installed into ${venv##*/}, and the tests that need it would be skipped."
 }
-add torch==2.13.0
-add --no-deps -r tests/libraries/requirements.txt
-add stable-baselines3==2.9.2 transformers==5.27.1
 
-# tests/cluster/test_other_python.py needs zray in another minor version of Python.
-other="$root/.venv-other"
-install_other_python() {
-  local version
-  version=$("$python" -c 'import sys; print("3.13" if sys.version_info[1] == 12 else "3.12")')
-  { [ -x "$other/bin/python" ] || timeout 300 micromamba create --quiet --yes \
-    --override-channels -c conda-forge --prefix "$other" "python=$version" pip; } &&
-    "$other/bin/python" -m pip install --quiet --disable-pip-version-check \
-      --constraint "$versions" --editable . &&
-    "$other/bin/python" -m compileall -q zray brokers actors
+# The tests of tensors need PyTorch, which the fast tier does not install: it is a large download.
+ensure_libraries() {
+  ensure_environment dev test
+  add torch==2.13.0
+  # unidist has no wheel for 3.14, and its build imports Cython without declaring it.
+  add cython==3.3.2
+  add --no-deps --no-build-isolation -r tests/libraries/requirements.txt
+  add stable-baselines3==2.9.2 transformers==5.27.1
+  # Compile the modules that the tests use, before any test's time limit runs.
+  "$python" -c "import stable_baselines3, torch._dynamo, transformers.models.gpt2.modeling_gpt2"
 }
-install_other_python || say "micromamba could not install a second Python: its tests will be skipped."
-wait
-# Compile the modules that the tests use, before any test's time limit runs.
-"$python" -c "import stable_baselines3, torch._dynamo, transformers.models.gpt2.modeling_gpt2"
+
+# Installs the libraries into this environment and, concurrently, into those of the given versions.
+ensure_full_environments() {
+  local own version pid pids=() status=0
+  ensure_environment
+  own=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
+  # Without the trap, a background job would ignore Ctrl-C.
+  (trap - INT; ensure_libraries) &
+  pids+=($!)
+  for version in "$@"; do
+    [ "$version" != "$own" ] || continue
+    (trap - INT; venv="$root/.venv" releases=written; use_python "$version"; ensure_libraries) &
+    pids+=($!)
+  done
+  for pid in "${pids[@]}"; do wait "$pid" || status=$?; done
+  wait
+  return "$status"
+}

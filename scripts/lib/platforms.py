@@ -47,6 +47,7 @@ PLATFORMS = (
     Platform("3.12", ("python=3.12",)),
     Platform("3.13", ("python=3.13",)),
     Platform("3.14", ("python=3.14",)),
+    Platform("3.15", ("python=3.15",)),
     Platform("3.14t", ("python=3.14", "python-freethreading"), is_free_threaded=True),
     Platform("non-root", is_unprivileged=True),
     Platform("odd-path", folder="my prójekt 世界"),

@@ -48,6 +48,18 @@ for kind in ("script", "keys", "module", "preload", "lambda", "volatile"):
 """
 
 
+def other_python():
+    """Return an interpreter of another minor version that has zray. CI and --all install one."""
+    if "OTHER_PYTHON" in os.environ:
+        return Path(os.environ["OTHER_PYTHON"])
+    own = "lib/python{}.{}".format(*sys.version_info)
+    for folder in (ROOT / ".venv", *sorted(ROOT.glob(".venv-3.*"))):
+        if (folder / "bin/zray-node").exists() and not (folder / own).exists():
+            return folder / "bin/python"
+    report = pytest.fail if os.environ.get("CI") else pytest.skip
+    return report("run `scripts/test --python VERSION` for another version, or set OTHER_PYTHON")
+
+
 def counts_under(other, place, monkeypatch, *options):
     """Run the node and the program with this Python, with the other one, and with this one."""
     place.program(CART, "carts.py")
@@ -63,10 +75,7 @@ def counts_under(other, place, monkeypatch, *options):
 
 @pytest.mark.parametrize("options", [[], ["--head", "--host", "127.0.0.1"]], ids=["node", "head"])
 def test_state_opens_under_another_python_and_bytecode_is_refused(place, monkeypatch, options):
-    other = Path(os.environ.get("OTHER_PYTHON", ROOT / ".venv-other/bin/python"))
-    if not other.with_name("zray-node").exists():
-        pytest.skip("OTHER_PYTHON must name another minor version of Python that has zray")
-    counts = counts_under(other, place, monkeypatch, *options)
+    counts = counts_under(other_python(), place, monkeypatch, *options)
     assert counts == ["1 1 1 1 1 1", "2 2 2 2 refused refused", "3 3 3 3 2 2"]
 
 

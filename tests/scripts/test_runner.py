@@ -12,8 +12,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from scripts.lib.runner import checkout
-from scripts.lib.runner.process import has_namespaces
+from scripts.lib.runner import checkout, progress
+from scripts.lib.runner.process import OWN_PYTHON, has_namespaces
 from tests.leaks import command_of
 from tests.waiting import wait_until
 
@@ -65,6 +65,13 @@ class Project:
 
     def add(self, folder, text):
         self.write(f"tests/{folder}/test_it.py", HEADER + textwrap.dedent(text))
+
+    def add_python(self, version):
+        """Imitate the environment of another version, which tells the tests its name."""
+        interpreter = f'#!/bin/sh\nVERSION={version} exec "{sys.executable}" "$@"\n'
+        self.write(f".venv-{version}/bin/python", interpreter).chmod(0o755)
+        collect = 'if [ "$1" = --python ]; then exec ".venv-$2/bin/python" -m pytest "${@:3}"; fi'
+        self.write("scripts/test", f"#!/bin/bash\n{collect}\necho test >>build/runs\n")
 
     def git(self, *words, **variables):
         command = ["git", "-c", "user.name=zray", "-c", "user.email=", *words]
@@ -181,6 +188,55 @@ def test_ci_retries_no_oracle_invariant_unit_test_or_static_check(project):
     assert set(project.runs().values()) == {1}
 
 
+ON_VERSIONS = """
+    VERSION = os.environ.get("VERSION", "own")
+
+    @pytest.mark.parametrize("version", [VERSION])
+    def test_fast(version): flake(f"fast-{version}") if version == "3.98" else count("fast")
+
+    @pytest.mark.slow
+    @pytest.mark.introspection
+    def test_frames(): assert count(f"frames-{VERSION}") and VERSION != "3.99"
+
+    @pytest.mark.slow
+    def test_rest(): count("rest")
+"""
+
+
+@pytest.mark.mandatory
+def test_ci_collects_runs_and_retries_a_test_in_the_environment_of_its_version(project):
+    project.add_python("3.98")
+    project.add("one", ON_VERSIONS)
+    output = project.run("ci", "--suite-on", OWN_PYTHON, "3.98", status=0)
+    assert "FLAKY tests/one/test_it.py::test_fast[3.98] --python 3.98\n" in output
+    once = dict.fromkeys(["check", "test", "fast", "frames-own", "frames-3.98", "rest"], 1)
+    assert project.runs() == once | {"fast-3.98": 3}
+    assert output.endswith("\n7 passed, 0 failed, 0 skipped\n")
+
+
+def test_all_continues_with_the_results_of_each_version(project):
+    project.add_python("3.99")
+    project.add("one", ON_VERSIONS)
+    project.add("other", "def test_it(): count('waits') > 1 or time.sleep(500)")
+    arguments, stored = ("all", "--introspection-on", "3.99"), project.root / progress.PATH
+    process = project.start(*arguments)
+    names = ('::test_frames"', '::test_frames --python 3.99"')
+    wait_until(lambda: stored.exists() and all(each in stored.read_text() for each in names), END_S)
+    wait_until(lambda: project.runs()["waits"], END_S)
+    process.send_signal(signal.SIGINT)
+    ended(process, 2)
+    failed = [line for line in project.run(*arguments, status=1).split("\n") if "FAILED" in line]
+    assert failed[-1] == "FAILED tests/one/test_it.py::test_frames --python 3.99"
+    assert (project.runs()["frames-own"], project.runs()["frames-3.99"]) == (1, 1)
+
+
+def test_a_version_that_cannot_be_installed_stops_the_run(project):
+    project.write("scripts/test", "#!/bin/sh\necho no such version; exit 2")
+    project.add("one", "def test_it(): pass")
+    output = project.run("all", "--introspection-on", "3.99", status=3)
+    assert "on Python 3.99:\nno such version" in output
+
+
 def test_a_lasting_failure_in_a_changed_file_fails_ci(project):
     project.add(
         "one", "@pytest.mark.slow\n@pytest.mark.cluster\ndef test_it(): assert not count('a')"
@@ -223,7 +279,7 @@ def test_all_cleans_up_on_sigint_and_continues_the_run_of_the_same_files(project
                 count("cleaned")
     """
     project.add("other", tests)
-    process, stored = project.start("all"), project.root / "build/test-progress.json"
+    process, stored = project.start("all"), project.root / progress.PATH
     wait_until(lambda: stored.exists() and "test_fails" in stored.read_text(), END_S)
     wait_until(lambda: project.runs()["waits"], END_S)
     process.send_signal(signal.SIGINT)
@@ -252,7 +308,7 @@ def test_a_killed_run_of_all_stops_its_parts_and_keeps_the_failure_of_an_unfinis
         def test_fails(slow_teardown): flake("a")
     """
     project.add("one", tests)
-    process, stored = project.start("all"), project.root / "build/test-progress.json"
+    process, stored = project.start("all"), project.root / progress.PATH
     wait_until(lambda: stored.exists() and "test_fails" in stored.read_text(), END_S)
     wait_until(lambda: project.runs()["waits"], END_S)
     process.kill()

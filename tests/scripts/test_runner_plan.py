@@ -2,6 +2,7 @@
 
 import re
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -30,7 +31,31 @@ def cases(parts, stage=None):
 
 
 def ci(commit="a", changed=(), selectors=()):
-    return plan.ci_tier(TESTS, PLATFORMS, commit=commit, changed=changed, selectors=selectors)
+    sample = plan.sample_of(commit, PLATFORMS, suite_on=["3.11"], introspection_on=[])
+    return plan.ci_tier({"3.11": TESTS}, sample, changed=changed, selectors=selectors)
+
+
+INTROSPECTION = [
+    case("zray/test_frames.py::test_fast", "introspection"),
+    case("differential/test_frames.py::test_slow", "slow", "introspection"),
+]
+
+
+def collected_on(version):
+    return [replace(each, python=version) for each in TESTS + INTROSPECTION]
+
+
+def ci_on_versions(commit):
+    sample = plan.sample_of(
+        commit, ["odd", "3.15"], suite_on=["3.11", "3.14"], introspection_on=["3.15"]
+    )
+    tests = {version: collected_on(version) for version in sample.pythons}
+    return sample, plan.ci_tier(tests, sample, changed=[TESTS[5].file], selectors=[])
+
+
+def names_on(version, parts, stage=None):
+    chosen = (each for part in parts for each in part.cases if stage in (None, part.stage))
+    return sorted(str(replace(each, python="")) for each in chosen if each.python == version)
 
 
 def test_the_fast_tier_has_the_quick_tests_and_no_other_slow_ones():
@@ -70,9 +95,41 @@ def test_the_commit_decides_the_platform_and_the_order():
     assert first_files == {each.file for each in TESTS}
 
 
+def test_the_commit_chooses_the_version_independently_of_the_platform():
+    samples = [ci_on_versions(str(commit))[0] for commit in range(100)]
+    assert {(each.platform, each.pythons) for each in samples} == {
+        ("odd", ("3.11", "3.14")),
+        ("odd", ("3.14", "3.11")),
+        ("3.15", ("3.11", "3.14", "3.15")),
+        ("3.15", ("3.14", "3.11", "3.15")),
+    }
+
+
+@pytest.mark.parametrize("commit", "abcdefgh")
+def test_ci_runs_the_fast_and_introspection_tests_on_both_versions_and_the_rest_on_one(commit):
+    sample, parts = ci_on_versions(commit)
+    (other,) = sample.others
+    on_both = sorted(each.name for each in TESTS[:2] + INTROSPECTION)
+    assert names_on(other, parts) == names_on(other, parts, Stage.MANDATORY) == on_both
+    assert names_on(sample.main, parts, Stage.MANDATORY) == sorted([*on_both, TESTS[-1].name])
+    everything = plan.all_tier(collected_on(sample.main), [])
+    assert names_on(sample.main, parts) == names_on(sample.main, everything)
+    on_platform = sorted(each.name for each in INTROSPECTION) * (sample.platform == "3.15")
+    assert names_on("3.15", parts) == names_on("3.15", parts, Stage.PLATFORM) == on_platform
+    commands = ["scripts/check --static", f"scripts/test --platforms {sample.platform}"]
+    assert names_on("", parts) == commands
+
+
+def test_all_runs_only_the_introspection_tests_on_the_version_of_a_platform():
+    parts = plan.all_tier(TESTS, PLATFORMS, collected_on("3.15"))
+    assert names_on("3.15", parts) == sorted(each.name for each in INTROSPECTION)
+    assert names_on("", parts) == names_on("", plan.all_tier(TESTS, PLATFORMS))
+
+
 def test_the_cases_of_a_part_agree_in_how_they_run():
-    for part in ci():
-        assert len({(c.folder, c.limits, "network" in c.markers) for c in part.cases}) == 1
+    for part in ci_on_versions("a")[1]:
+        kinds = {(c.folder, c.limits, c.python, "network" in c.markers) for c in part.cases}
+        assert len(kinds) == 1
 
 
 def test_the_long_tier_has_long_tests_sweeps_and_more_tiny_limits():

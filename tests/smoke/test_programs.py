@@ -10,6 +10,7 @@ import pytest
 
 from scripts.lib import platforms
 from scripts.lib.platforms import PLATFORMS, PROGRAMS, ROOT, Outcome
+from zray.host.interpreter import KNOWN_VERSIONS
 
 
 @pytest.mark.long  # `scripts/test --all` runs these on each platform.
@@ -28,6 +29,11 @@ def test_every_supported_python_version_is_tested():
     named = set(re.findall(r"Python :: (3\.\d+)", " ".join(project["classifiers"])))
     # The whole suite runs on 3.11, the Python of Debian 12.
     assert {"3.11"} < named <= {"3.11", *(platform.name for platform in PLATFORMS)}
+    assert named == {f"{major}.{minor}" for major, minor in KNOWN_VERSIONS}
+    # The newest version runs the introspection tests, as a platform or with the whole suite.
+    script = (ROOT / "scripts/lib/full_environment.sh").read_text(encoding="utf-8")
+    tested = " ".join(re.findall(r"^\w+_pythons=\((.*)\)$", script, re.MULTILINE)).split()
+    assert {min(named), max(named)} <= set(tested) <= named
 
 
 def test_a_missing_micromamba_is_reported_and_fails_in_ci(monkeypatch, tmp_path):

@@ -11,12 +11,13 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 from scripts.lib.platforms import PLATFORMS
 from scripts.lib.runner import checkout, plan, report
-from scripts.lib.runner.process import PartProcess, RunnerError, collect, has_namespaces
+from scripts.lib.runner.process import OWN_PYTHON, PartProcess, RunnerError, collect, has_namespaces
 from scripts.lib.runner.progress import Progress
 from scripts.lib.runner.schedule import CANNOT_START, INTERRUPTED, Schedule, certain
 
@@ -30,28 +31,52 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.set_defaults(spent_s=0)
     tiers = parser.add_subparsers(dest="tier", required=True)
-    for name in ("fast", "slow", "all", "long"):
+    for name in ("fast", "slow", "introspection", "long"):
         tiers.add_parser(name)
     ci = tiers.add_parser("ci", prog=".ci/run")
+    versions = {"nargs": "+", "metavar": "VERSION"}
+    for tier in (ci, tiers.add_parser("all")):
+        meaning = "the platforms that also run the introspection tests"
+        tier.add_argument("--introspection-on", default=[], help=meaning, **versions)
+    meaning = "the versions that run the fast tier; one of them runs all stages"
+    ci.add_argument("--suite-on", default=[OWN_PYTHON], help=meaning, **versions)
     ci.add_argument("--minutes", type=float, default=_CI_MINUTES, help="the deadline")
     ci.add_argument("--base", metavar="COMMIT", help="the commit before the changes")
     ci.add_argument("--spent-s", type=float, default=0, help="the time of the installation")
     return parser.parse_args()
 
 
+def collect_on(versions: Sequence[str], folder: Path) -> dict[str, list[plan.Case]]:
+    """Collect on each version concurrently. The ids of the tests may depend on the version."""
+    with ThreadPoolExecutor() as pool:
+        found = {each: pool.submit(collect, folder, each) for each in dict.fromkeys(versions)}
+        return {version: future.result() for version, future in found.items()}
+
+
 def parts_of(given: argparse.Namespace, folder: Path) -> list[plan.Part]:
-    tests = collect(folder, with_long=given.tier == "long")
     platforms = [platform.name for platform in PLATFORMS]
     if given.tier == "ci":
         from tests.mutants.faults import FAULTS
 
         commit, changed = checkout.commit(), checkout.changed_files(given.base)
+        sample = plan.sample_of(
+            commit, platforms, suite_on=given.suite_on, introspection_on=given.introspection_on
+        )
+        print(*report.choices(sample), sep="\n")
+        tests = collect_on(sample.pythons, folder)
         selectors = {fault.test for fault in FAULTS}
-        return plan.ci_tier(tests, platforms, commit=commit, changed=changed, selectors=selectors)
+        return plan.ci_tier(tests, sample, changed=changed, selectors=selectors)
     if given.tier == "all":
-        return plan.all_tier(tests, platforms)
-    tiers = {"fast": plan.fast_tier, "slow": plan.slow_tier, "long": plan.long_tier}
-    return tiers[given.tier](tests)
+        tests = collect_on([OWN_PYTHON, *given.introspection_on], folder)
+        own = tests.pop(OWN_PYTHON)
+        return plan.all_tier(own, platforms, [case for each in tests.values() for case in each])
+    tiers = {
+        "fast": plan.fast_tier,
+        "slow": plan.slow_tier,
+        "introspection": plan.introspection_tier,
+        "long": plan.long_tier,
+    }
+    return tiers[given.tier](collect(folder, with_long=given.tier == "long"))
 
 
 def execute(schedule: Schedule, folder: Path, progress: Progress | None) -> Iterator[PartProcess]:
@@ -102,9 +127,12 @@ def run(given: argparse.Namespace, folder: Path) -> int:
     if not has_namespaces():
         print("The parts share this machine's ports: network namespaces need root and iproute2.")
     count, ended = sum(len(part.cases) for part in parts), list[PartProcess]()
+    mandatory_s = 0.0
     with closing(execute(schedule, folder, progress)) as processes:
         for process in processes:
             ended.append(process)
+            if process.part.stage is plan.Stage.MANDATORY:
+                mandatory_s = time.monotonic() - began
             if not schedule.is_interrupted:
                 print_part(process)
             if (now := time.monotonic()) - told_at > _PROGRESS_S:
@@ -116,6 +144,8 @@ def run(given: argparse.Namespace, folder: Path) -> int:
     if progress is not None and not schedule.is_interrupted:
         progress.remove()
     print(*report.costs(ended), *report.failures(schedule.results), sep="\n")
+    if given.tier == "ci" and not schedule.is_interrupted:
+        print(f"The mandatory stage ended after {report.clock(mandatory_s)}.")
     print_end(given.tier, parts, schedule, time.monotonic() - began)
     return schedule.status()
 

@@ -6,7 +6,7 @@ The plan reads only markers, which tests/tiers.py explains.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 from pathlib import PurePosixPath
@@ -29,6 +29,7 @@ class Stage(Enum):
     """The stages of CI, in their order. All but the first end at the deadline."""
 
     MANDATORY = "mandatory"
+    PLATFORM = "on the platform"
     CHANGED = "in changed files"
     MUTANTS = "named by mutants"
     OTHERS = "others"
@@ -41,15 +42,18 @@ class Case:
     Args:
         name: pytest's node id, or the command line.
         limits: the seed of the tiny limits, or "" for the real ones.
+        python: the minor version that runs the test, or "" for the runner's own.
     """
 
     name: str
     markers: frozenset[str] = frozenset()
     limits: str = ""
     is_command: bool = False
+    python: str = ""
 
     def __str__(self) -> str:
-        return self.name + (f" --limits {self.limits}" if self.limits else "")
+        limits = f" --limits {self.limits}" if self.limits else ""
+        return self.name + limits + (f" --python {self.python}" if self.python else "")
 
     @property
     def file(self) -> str:
@@ -64,10 +68,14 @@ class Case:
     def is_fast(self) -> bool:
         return not self.limits and ("quick" in self.markers or "slow" not in self.markers)
 
+    @property
+    def is_introspection(self) -> bool:
+        return not self.limits and "introspection" in self.markers
+
 
 @dataclass(frozen=True)
 class Part:
-    """The cases of one process. They agree in their directory, limits and use of the network."""
+    """The cases of one process. They agree in directory, limits, Python and use of the network."""
 
     cases: tuple[Case, ...]
     stage: Stage = Stage.MANDATORY
@@ -92,6 +100,28 @@ class Part:
         return "network" in self.cases[0].markers
 
 
+@dataclass(frozen=True)
+class Sample:
+    """What a commit's hash has chosen for one run of CI.
+
+    Args:
+        platform: the platform that runs the smoke suite.
+        main: the version of Python that runs all stages.
+        others: the versions that run only the fast tier and the introspection tests.
+        introspected: the platform's version, if it runs the introspection tests too.
+    """
+
+    commit: str
+    platform: str
+    main: str
+    others: tuple[str, ...]
+    introspected: tuple[str, ...]
+
+    @property
+    def pythons(self) -> tuple[str, ...]:
+        return (self.main, *self.others, *self.introspected)
+
+
 _STATIC_CHECKS = Case("scripts/check --static", frozenset({"network", "no_retry"}), is_command=True)
 
 
@@ -103,8 +133,17 @@ def slow_tier(tests: Sequence[Case]) -> list[Part]:
     return _divide(_slow_cases(tests), _SLOW_FILES)
 
 
-def all_tier(tests: Sequence[Case], platforms: Sequence[str]) -> list[Part]:
-    return _commands(platforms) + fast_tier(tests) + slow_tier(tests)
+def introspection_tier(tests: Sequence[Case]) -> list[Part]:
+    chosen = [case for case in tests if case.is_introspection]
+    return _divide([case for case in chosen if not case.is_fast], _SLOW_FILES) + fast_tier(chosen)
+
+
+def all_tier(
+    tests: Sequence[Case], platforms: Sequence[str], of_platforms: Sequence[Case] = ()
+) -> list[Part]:
+    """Return everything, and the introspection tests among those that platforms have collected."""
+    suite = fast_tier(tests) + slow_tier(tests)
+    return _commands(platforms) + suite + introspection_tier(of_platforms)
 
 
 def long_tier(tests: Sequence[Case]) -> list[Part]:
@@ -113,40 +152,62 @@ def long_tier(tests: Sequence[Case]) -> list[Part]:
     return [replace(part, is_long=True) for part in whole] + tiny
 
 
-def ci_tier(
-    tests: Sequence[Case],
+def sample_of(
+    commit: str,
     platforms: Sequence[str],
     *,
-    commit: str,
+    suite_on: Sequence[str],
+    introspection_on: Collection[str],
+) -> Sample:
+    """Choose a platform and, independently, the version that runs all stages.
+
+    Args:
+        suite_on: the versions of Python that can run the whole suite.
+        introspection_on: the platforms that run the introspection tests, named by their version.
+    """
+    platform = min(platforms, key=lambda name: _rank(commit, name))
+    main, *others = sorted(suite_on, key=lambda version: _rank(commit, f"suite {version}"))
+    is_introspected = platform in introspection_on and platform not in suite_on
+    return Sample(commit, platform, main, tuple(others), (platform,) if is_introspected else ())
+
+
+def ci_tier(
+    tests: Mapping[str, Sequence[Case]],
+    sample: Sample,
+    *,
     changed: Sequence[str],
     selectors: Collection[str],
 ) -> list[Part]:
-    """Return one platform and everything else of all_tier(), in the order of the stages.
+    """Return the parts of a run of CI, in the order of the stages.
 
     Args:
-        commit: the hash that seeds the order of the files and the choice of the platform.
+        tests: the tests that each version of the sample has collected.
         changed: the changed files, the most recent first.
         selectors: the tests that the mutants name.
     """
 
-    def shuffled(name: str) -> bytes:
-        return hashlib.sha256(f"{commit} {name}".encode()).digest()
-
     def stage_of(case: Case) -> Stage:
-        if "mandatory" in case.markers and not case.limits:
+        if case.is_introspection or ("mandatory" in case.markers and not case.limits):
             return Stage.MANDATORY
         if case.file in changed:
             return Stage.CHANGED
         return Stage.MUTANTS if any(selects(each, case) for each in selectors) else Stage.OTHERS
 
     staged: dict[Stage, list[Case]] = {stage: [] for stage in Stage}
-    for case in _slow_cases(tests):
+    for case in _slow_cases(tests[sample.main]):
         staged[stage_of(case)].append(case)
+    for version in sample.others:
+        slow_cases = (case for case in tests[version] if not case.is_fast)
+        staged[Stage.MANDATORY] += [case for case in slow_cases if case.is_introspection]
+    # The deadline applies to a third version, which could otherwise take a slow machine beyond it.
+    for version in sample.introspected:
+        staged[Stage.PLATFORM] += [case for case in tests[version] if case.is_introspection]
     staged[Stage.CHANGED].sort(key=lambda case: changed.index(case.file))
     for stage in (Stage.MUTANTS, Stage.OTHERS):
-        staged[stage].sort(key=lambda case: shuffled(case.file + case.limits))
+        staged[stage].sort(key=lambda case: _rank(sample.commit, case.file + case.limits))
     slow = [part for stage in Stage for part in _divide(staged[stage], _SLOW_FILES, stage)]
-    return _commands([min(platforms, key=shuffled)]) + fast_tier(tests) + slow
+    fast = [part for each in (sample.main, *sample.others) for part in fast_tier(tests[each])]
+    return _commands([sample.platform]) + fast + slow
 
 
 def selects(selector: str, case: Case) -> bool:
@@ -163,6 +224,11 @@ def without(parts: Iterable[Part], done: Collection[Case]) -> list[Part]:
         for part in parts
         if (left := tuple(case for case in part.cases if case not in done))
     ]
+
+
+def _rank(commit: str, name: str) -> bytes:
+    """Return a sort key that shuffles names differently for each commit."""
+    return hashlib.sha256(f"{commit} {name}".encode()).digest()
 
 
 def _commands(platforms: Iterable[str]) -> list[Part]:
@@ -182,9 +248,10 @@ def _with_tiny_limits(tests: Sequence[Case], seeds: Iterable[str]) -> list[Case]
 
 def _divide(cases: Iterable[Case], files_max: int, stage: Stage = Stage.MANDATORY) -> list[Part]:
     """Fill parts with whole files. Each part has the position of its first file."""
-    files: dict[tuple[str, str, bool], list[Case]] = {}
+    files: dict[tuple[str, str, str, bool], list[Case]] = {}
     for case in cases:
-        files.setdefault((case.file, case.limits, "network" in case.markers), []).append(case)
+        key = (case.file, case.limits, case.python, "network" in case.markers)
+        files.setdefault(key, []).append(case)
     groups: list[list[list[Case]]] = []
     newest: dict[object, list[list[Case]]] = {}
     for (_file, *options), of_file in files.items():

@@ -22,6 +22,7 @@ from scripts.lib.runner.plan import Case, Part
 from scripts.lib.runner.schedule import PASSED, Result, status_of
 
 COLLECTED, SELECTION, RESULTS = "collected.json", "selection.json", "results.jsonl"
+OWN_PYTHON = "{}.{}".format(*sys.version_info)
 _CPU_BOUND_TIMEOUT_S = 600
 """A CPU-bound test has a low priority, so the other processes may starve it for a while."""
 _LONG_TIMEOUT_S = 900
@@ -54,24 +55,37 @@ def has_namespaces() -> bool:
         return False
 
 
-def _pytest(folder: Path) -> list[str]:
+def _pytest(python: str) -> list[str]:
+    """Return the command of pytest, in the environment that `scripts/test --python` creates."""
+    interpreter = os.path.abspath(f".venv-{python}/bin/python") if python else sys.executable
+    return [interpreter, "-m", "pytest"]
+
+
+def _options(folder: Path) -> list[str]:
     plugin = ["-p", "scripts.lib.runner.plugin", f"--runner-dir={folder}"]
-    options = ["-qq", "--tb=short", "-rN", "-o", f"cache_dir={folder / 'cache'}"]
-    return [sys.executable, "-m", "pytest", *plugin, *options]
+    return [*plugin, "-qq", "--tb=short", "-rN", "-o", f"cache_dir={folder / 'cache'}"]
 
 
-def collect(folder: Path, *, with_long: bool) -> list[Case]:
-    """Return the tests of the working directory, and print the files that skip themselves."""
+def collect(folder: Path, version: str = OWN_PYTHON, *, with_long: bool = False) -> list[Case]:
+    """Return the tests that a version of Python finds, and print the files that skip themselves.
+
+    For any version but the runner's own, scripts/test first installs what is missing.
+    """
+    python = "" if version == OWN_PYTHON else version
+    (folder := folder / version).mkdir()
+    command = ["scripts/test", "--python", python] if python else _pytest(python)
     # Rewriting the assertions of all files would take longer than importing them.
-    command = [*_pytest(folder), "--collect-only", "--assert=plain"]
+    command += [*_options(folder), "--collect-only", "--assert=plain"]
     command += ["--long"] if with_long else []
     done = subprocess.run(command, capture_output=True, text=True, errors="replace")
     if done.returncode:
-        raise RunnerError(f"pytest cannot collect the tests:\n{done.stdout}{done.stderr}")
+        output = done.stdout + done.stderr
+        raise RunnerError(f"pytest cannot collect the tests on Python {version}:\n{output}")
     collected = json.loads((folder / COLLECTED).read_text())
     for line in collected["skipped"]:
-        print(line)
-    return [Case(name, frozenset(markers)) for name, markers in collected["tests"].items()]
+        print(f"Python {python}: {line}" if python else line)
+    tests = collected["tests"].items()
+    return [Case(name, frozenset(markers), python=python) for name, markers in tests]
 
 
 class PartProcess:
@@ -117,7 +131,8 @@ class PartProcess:
             options += ["--long", f"--timeout={_LONG_TIMEOUT_S}"]
         elif self.part.is_cpu_bound:
             options.append(f"--timeout={_CPU_BOUND_TIMEOUT_S}")
-        return [*_pytest(self._folder), *options, *sorted(self.part.files)]
+        files = sorted(self.part.files)
+        return [*_pytest(self._first.python), *_options(self._folder), *options, *files]
 
     def interrupt(self) -> None:
         """Send SIGINT. Later results do not count, because the signal itself can fail a test."""

@@ -10,10 +10,11 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from scripts.lib.runner.plan import Case, Part
-from scripts.lib.runner.process import RunnerError
+from scripts.lib.runner.process import OWN_PYTHON, RunnerError
 from scripts.lib.runner.schedule import Result
 
-PATH = Path("build/test-progress.json")
+PATH = Path(f"build/test-progress-{OWN_PYTHON}.json")
+"""Each version has its own file, so that a run on another one does not discard these results."""
 
 
 class Progress:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from scripts.lib.runner.plan import Case, Part, Stage
+from scripts.lib.runner.plan import Case, Part, Sample, Stage
 from scripts.lib.runner.process import PartProcess
 from scripts.lib.runner.schedule import Result
 
@@ -19,6 +19,15 @@ def clock(seconds: float) -> str:
     return "{}:{:02}".format(*divmod(round(seconds), 60))
 
 
+def choices(sample: Sample) -> Iterator[str]:
+    """Yield what each version of Python runs in CI."""
+    yield f"Python {sample.main} runs all stages, and the platform is {sample.platform}."
+    for version in sample.others:
+        yield f"Python {version} runs the fast tier and the introspection tests."
+    for version in sample.introspected:
+        yield f"Python {version} runs the introspection tests."
+
+
 def total(results: Mapping[Case, Result]) -> str:
     """Count the outcomes. A flaky test counts as passed."""
     counts = Counter(result.outcome for result in results.values())
@@ -27,16 +36,17 @@ def total(results: Mapping[Case, Result]) -> str:
 
 
 def costs(ended: Sequence[PartProcess]) -> Iterator[str]:
-    """Yield a table of the time and the node starts of each directory."""
+    """Yield a table of the time and the node starts of each directory and version of Python."""
     by_folder: dict[str, list[PartProcess]] = {}
     for process in ended:
-        by_folder.setdefault(process.part.cases[0].folder, []).append(process)
-    yield f"{'':14}{'seconds':>8}{'CPU':>6}{'nodes':>7}"
+        first = process.part.cases[0]
+        by_folder.setdefault(f"{first.folder} {first.python}", []).append(process)
+    yield f"{'':18}{'seconds':>8}{'CPU':>6}{'nodes':>7}"
     for folder, processes in [*sorted(by_folder.items()), ("total", ended)]:
         wall_s = sum(each.wall_s for each in processes)
         cpu_s = sum(each.cpu_s for each in processes)
         starts = sum(result.node_starts for each in processes for result in each.results.values())
-        yield f"{folder:14}{wall_s:8.0f}{cpu_s:6.0f}{starts:7}"
+        yield f"{folder:18}{wall_s:8.0f}{cpu_s:6.0f}{starts:7}"
 
 
 def failures(results: Mapping[Case, Result]) -> Iterator[str]:
