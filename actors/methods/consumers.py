@@ -8,42 +8,31 @@ waits in get(), or sleeps between two polls.
 from __future__ import annotations
 
 import asyncio
-import dis
 import gc
 import queue
 from collections import Counter, defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator
-from functools import lru_cache
 from inspect import getattr_static
 from itertools import islice, pairwise
 from threading import Thread
 from types import AsyncGeneratorType, CodeType, FrameType, FunctionType
 from typing import Any
 
-from zray.protocol import knobs
 from zray.serialization.start_hook import attributes_of
 
+from .bytecode import ATTRIBUTE, STORE, current_step, is_live, steps_of
 from .references import coroutines_of, frames_of, is_users_module, package_of
 from .resources import CONTAINERS, QUEUES, members_of
 
 Work = asyncio.Task[Any] | Thread
 _POPS = frozenset(("pop", "popleft", "popitem", "heappop"))
-_VARIABLE_OPNAMES = frozenset(
-    name for name in dis.opname if "LOAD_FAST" in name or "DEREF" in name or "GLOBAL" in name
-)
-_GETS = (asyncio.Queue.get.__code__, queue.Queue.get.__code__)
-
-
-@lru_cache(maxsize=knobs.memoized(256))
-def _instructions_of(code: CodeType) -> list[dis.Instruction]:
-    return [*dis.get_instructions(code)]
 
 
 def awaited_queue(work: Work) -> Any:
     """Return the queue in whose get() a task or thread is, or None."""
-    return next(
-        (each.f_locals.get("self") for each in frames_of(work) if each.f_code in _GETS), None
-    )
+    frames = (each for each in frames_of(work) if package_of(each) in ("asyncio", "queue"))
+    gets = (each for each in frames if each.f_code.co_qualname == "Queue.get")
+    return next((each.f_locals.get("self") for each in gets), None)
 
 
 def consumed_by(work: Work, others: Container[CodeType] = ()) -> dict[Any, set[str]]:
@@ -63,9 +52,8 @@ def consumed_by(work: Work, others: Container[CodeType] = ()) -> dict[Any, set[s
         code, variables = stack.pop()
         value: Any = None
         queues = list[Any]()
-        for instruction in _instructions_of(code):
-            name = instruction.argval
-            if instruction.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        for kind, name in (each for step in steps_of(code).values() for each in step.accesses):
+            if kind == ATTRIBUTE:
                 while queues:
                     calls[queues.pop()].add(name)
                 owner, value = value, getattr_static(value, name, None)
@@ -75,8 +63,8 @@ def consumed_by(work: Work, others: Container[CodeType] = ()) -> dict[Any, set[s
                         seen.add(method)
                         receiver = dict.fromkeys(method.co_varnames[:1], owner)
                         stack.append((method, value.__globals__ | receiver))
-            elif instruction.opname in _VARIABLE_OPNAMES:
-                value = variables.get(name[-1] if type(name) is tuple else name)
+            elif kind != STORE:
+                value = variables.get(name)
             else:
                 continue
             queues = _queues_in(value) or queues  # A subscript may come before the method.
@@ -131,31 +119,21 @@ def holds_batch(work: Work, value: Any) -> bool:
 def holds_popped_item(work: Work) -> bool:
     """Return whether a task still uses an item that it has popped from a list or a deque."""
     for frame, callee in pairwise([*frames_of(work), None]):
-        if frame is None or _POPS.isdisjoint(frame.f_code.co_names):
+        if frame is None or not is_users_module(package_of(frame)):
             continue
-        if not is_users_module(package_of(frame)):
+        now, steps = current_step(frame), steps_of(frame.f_code).values()
+        past = [(s.line, *each) for s in steps if not s.is_after(now) for each in s.accesses]
+        lines = {line for line, _kind, name in past if name in _POPS}
+        if not lines:
             continue
-        past = [each for each in _instructions_of(frame.f_code) if each.offset <= frame.f_lasti]
-        lines = {
-            _line_of(each) for each in past if each.opcode in dis.hasname and each.argval in _POPS
-        }
-        if any(line >= frame.f_lineno for line in lines):  # The awaited expression has the pop().
+        if max(lines) >= now.line:  # The awaited expression has the pop().
             return True
-        stores = [each for each in past if each.opname.startswith("STORE_FAST")]
-        names = {_names_of(each)[0] for each in stores if _line_of(each) in lines}
+        names = {name for line, kind, name in past if kind == STORE and line in lines}
         items = {id(each) for name, each in frame.f_locals.items() if name in names} - {id(None)}
         passed = callee.f_locals.values() if callee and package_of(callee) != "asyncio" else ()
-        if not items.isdisjoint(map(id, (*passed, *_live_values(frame, until="JUMP_BACKWARD")))):
+        if not items.isdisjoint(map(id, (*passed, *_live_values(frame)))):
             return True
     return False
-
-
-def _line_of(instruction: dis.Instruction) -> int:
-    return (instruction.positions and instruction.positions.lineno) or 0
-
-
-def _names_of(instruction: dis.Instruction) -> tuple[str, ...]:
-    return instruction.argval if type(instruction.argval) is tuple else (instruction.argval,)
 
 
 def _sleeps_without_item(work: Work) -> bool:
@@ -163,28 +141,26 @@ def _sleeps_without_item(work: Work) -> bool:
     if isinstance(work, Thread):  # time.sleep() has no frame.
         frames = [each for each in frames if package_of(each) != "threading"]
         is_asleep = len(frames) == 1 and any(
-            each.argval in ("sleep", "wait") and _line_of(each) == frames[0].f_lineno
-            for each in _instructions_of(frames[0].f_code)
+            name in ("sleep", "wait") and step.line == frames[0].f_lineno
+            for step in steps_of(frames[0].f_code).values()
+            for _kind, name in step.accesses
         )
     else:
         is_asleep = [each.f_code for each in frames[1:]] == [asyncio.sleep.__code__]
     return is_asleep and all(
-        isinstance(each, QUEUES) for each in _live_values(frames[0], until="JUMP_BACKWARD")
+        isinstance(each, QUEUES) for each in _live_values(frames[0], in_iteration=True)
     )
 
 
-def _live_values(frame: FrameType, until: str = "") -> Iterator[Any]:
+def _live_values(frame: FrameType, *, in_iteration: bool = False) -> Iterator[Any]:
     """Yield the local variables, but no arguments, that later lines read before assigning them."""
-    code, variables = frame.f_code, frame.f_locals
-    names = variables.keys() - code.co_varnames[: code.co_argcount]
-    for each in _instructions_of(code) if is_users_module(package_of(frame)) else ():
-        if each.offset > frame.f_lasti and each.opname == until:
-            return
-        if each.offset > frame.f_lasti and each.opname.startswith(("LOAD_FAST", "STORE_FAST")):
-            used = names.intersection(_names_of(each))
-            names -= used
-            if each.opname.startswith("LOAD"):
-                yield from (variables[name] for name in used)
+    if not is_users_module(package_of(frame)):
+        return
+    code, start = frame.f_code, current_step(frame).offset
+    outer = {*code.co_varnames[: code.co_argcount], *code.co_freevars}
+    for name, value in [*frame.f_locals.items()]:
+        if name not in outer and is_live(code, start, name, in_iteration=in_iteration):
+            yield value
 
 
 def _has_unfinished(items: Any) -> bool:

@@ -1,0 +1,111 @@
+"""Reads bytecode in a form that is alike on all known versions of Python.
+
+The compiler fuses instructions, inlines comprehensions, copies or moves the tests of loops, and
+puts exception handlers at the end. So this module splits each instruction into its accesses to
+names, orders those by their source lines, and follows the control flow instead of the offsets.
+"""
+
+from __future__ import annotations
+
+import dis
+import re
+from collections import Counter
+from functools import lru_cache
+from types import CodeType, FrameType
+from typing import Any, NamedTuple
+
+from zray.protocol import knobs
+
+LOAD, STORE, GLOBAL, ATTRIBUTE = "load", "store", "global", "attribute"
+_KINDS = {
+    **dict.fromkeys(("LOAD_FAST", "LOAD_DEREF", "LOAD_CLOSURE"), LOAD),
+    **dict.fromkeys(("STORE_FAST", "STORE_DEREF"), STORE),
+    **dict.fromkeys(("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR"), ATTRIBUTE),
+    "LOAD_GLOBAL": GLOBAL,
+}
+_ACCESS = re.compile("|".join(_KINDS))
+"""Finds each part of a superinstruction, such as STORE_FAST_LOAD_FAST."""
+_NO_FALLTHROUGH = ("JUMP_", "RETURN_VALUE", "RETURN_CONST", "RAISE_", "RERAISE")
+_COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>")
+
+
+class Step(NamedTuple):
+    """One instruction, as a node of the control-flow graph."""
+
+    offset: int
+    line: int
+    end_line: int
+    accesses: list[tuple[str, str]]
+    """Pairs of a kind and a name, without the variables of comprehensions."""
+    successors: list[int]
+    handlers: list[int]
+
+    def is_after(self, other: Step) -> bool:
+        """Return whether this instruction follows another one in the source."""
+        return self.line > other.end_line or (
+            self.line >= other.line and self.offset > other.offset
+        )
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def steps_of(code: CodeType) -> dict[int, Step]:
+    """Return the instructions of a function by their offsets."""
+    listing: Any = dis.Bytecode(code)
+    instructions, steps, line = [*listing], dict[int, Step](), 0
+    hidden = Counter[str]()  # An inlined comprehension assigns its variable, and then restores it.
+    nested = list[list[tuple[str, str]]]()
+    for at, each in enumerate(instructions):
+        accesses, value = list[tuple[str, str]](), each.argval
+        if each.opname == "LOAD_FAST_AND_CLEAR":
+            hidden[value] += 2
+        elif type(value) is CodeType and value.co_name in _COMPREHENSIONS:  # 3.11 inlines none.
+            own = {(kind, name) for kind in (LOAD, STORE) for name in value.co_varnames}
+            nested.append([x for s in steps_of(value).values() for x in s.accesses if x not in own])
+        elif each.opname == "GET_ITER" and nested:
+            accesses = nested.pop()
+        kinds = [_KINDS[part] for part in _ACCESS.findall(each.opname)]
+        for kind, name in zip(kinds, value if len(kinds) > 1 else [value], strict=False):
+            if kind in (LOAD, STORE) and hidden[name]:
+                hidden[name] -= kind == STORE
+            else:
+                accesses.append((kind, name))
+        is_last = each.opname.startswith(_NO_FALLTHROUGH) and "_IF_" not in each.opname
+        successors = [] if is_last else [after.offset for after in instructions[at + 1 : at + 2]]
+        if each.opcode in dis.hasjrel and each.opname != "END_ASYNC_FOR":
+            successors.append(value)
+        handlers = [e.target for e in listing.exception_entries if e.start <= each.offset < e.end]
+        line = each.positions.lineno or line
+        end_line = each.positions.end_lineno or line
+        steps[each.offset] = Step(each.offset, line, end_line, accesses, successors, handlers)
+    return steps
+
+
+def current_step(frame: FrameType) -> Step:
+    steps = steps_of(frame.f_code)
+    return steps[max((each for each in steps if each <= frame.f_lasti), default=0)]
+
+
+@lru_cache(maxsize=knobs.memoized(1024))
+def is_live(code: CodeType, start: int, name: str, *, in_iteration: bool) -> bool:
+    """Return whether a later line may read a local variable before anything assigns it.
+
+    Args:
+        start: the offset of the current instruction.
+        in_iteration: ignore exceptions, and the next iteration of the loops around this line.
+    """
+    steps = steps_of(code)
+    now = steps[start]
+    pending, seen = [now], {start}
+    while pending:
+        step = pending.pop()
+        for offset in step.successors + ([] if in_iteration else step.handlers):
+            after = steps[offset]
+            if offset in seen or (in_iteration and step.line < after.line <= now.line):
+                continue  # Only a loop's header leads down to the lines that have run already.
+            seen.add(offset)
+            kinds = [kind for kind, each in after.accesses if each == name and kind != ATTRIBUTE]
+            if kinds[:1] == [LOAD] and after.is_after(now):
+                return True
+            if STORE not in kinds:
+                pending.append(after)
+    return False
