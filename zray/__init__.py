@@ -79,6 +79,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from zray.alias import import_hooks
+from zray.host import eager_imports as _eager_imports
 from zray.host.operating_system import ImportGuard
 from zray.host.source_finder import SourceFinder as _SourceFinder
 from zray.protocol.version import VERSION as __version__
@@ -225,6 +226,7 @@ def __getattr__(name: str) -> Any:
     return globals()[name]
 
 
+_eager_imports.install()
 import_hooks.install()
 _SourceFinder().install()
 if sys.platform == "win32":

@@ -476,6 +476,7 @@ class RemoteFunction(CalledWithOptions):
                 function = with_one_value(function)
             alone = self._is_wrapped_generator or self._returns == STREAMING
             code = self._code.export = _export(runtime, function, alone=alone)
+            runtime.job.refresh_modules()
         group = runtime.job.captured_group
         inputs = options, self._name, self._returns, group, runtime.job.env_vars
         latest = tuple(code.latest)  # Take a snapshot: another thread may replace it.

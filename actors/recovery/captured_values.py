@@ -12,6 +12,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from zray.compat.legacy_outputs import checksum_of_output
+from zray.serialization.lazy_imports import resolve_imports
 
 _WRAPPED = ("__wrapped__", "__func__", "fget")
 
@@ -56,6 +57,7 @@ def _variables_of(function: FunctionType) -> Iterator[Any]:
                 yield cell.cell_contents
     if is_of_script:
         yield function.__defaults__, function.__kwdefaults__
+        resolve_imports(function)
         names = _names_in(function.__code__)
         yield from (namespace[each] for each in names if each in namespace and each[:2] != "__")
 

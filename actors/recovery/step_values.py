@@ -25,6 +25,7 @@ from zray.serialization import bindings, stored_code
 from zray.serialization.blob import PLAIN
 from zray.serialization.exceptions import decode_chain, encode_chain
 from zray.serialization.instance_state import StateCodec
+from zray.serialization.lazy_imports import resolve_imports
 from zray.serialization.start_hook import attributes_of
 
 from ..methods.references import is_users_module, reachable
@@ -187,7 +188,10 @@ def _names_in(call: Any, cls: type) -> set[str]:
             yield from gc.get_referents(value)
         elif type(value) is FunctionType:
             yield from value.__closure__ or ()
-            codes = [value.__code__] if is_users_module(str(value.__module__)) else []
+            if not is_users_module(str(value.__module__)):
+                return
+            resolve_imports(value)
+            codes = [value.__code__]
             for code in codes:
                 codes.extend(each for each in code.co_consts if type(each) is CodeType)
                 names.update(code.co_names)

@@ -109,6 +109,24 @@ def test_other_machines_import_the_current_modules_of_a_script(machines):
         ]
 
 
+@pytest.mark.introspection
+def test_other_machines_get_lazily_imported_modules_from_outside_the_scripts_folder(machines):
+    head, _worker, _laptop = machines
+    head.write("library/direct.py", "from inner import VALUE")
+    head.write("library/eager.py", "__lazy_modules__ = ['deep.leaf']\nimport deep.leaf")
+    for name in ("inner.py", "deep/__init__.py", "deep/leaf.py"):
+        head.write(f"library/{name}", "VALUE = 1")
+    program = """
+        sys.path.append(os.path.abspath("library"))
+        __lazy_modules__ = ["direct"]
+        import direct, eager
+        zray.init()
+        print(*get(on("worker", lambda: (direct.VALUE, eager.deep.leaf.VALUE, host())).remote()))
+    """
+    head.write("app/main.py", script(program))
+    assert head.run("python", "app/main.py").split() == ["1", "1", "worker"]
+
+
 @pytest.mark.long
 def test_a_machine_without_the_drivers_file_loads_the_snapshot_and_names_a_reload(machines):
     head, worker, _laptop = machines

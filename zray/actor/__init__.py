@@ -359,6 +359,7 @@ class ActorClass(CalledWithOptions):
         if facts.exported is None or facts.exported[0] is not runtime or lacks_catalog:
             code = script_catalog.attach(self._cls) if options.durable else self._cls
             facts.exported = (runtime, *runtime.functions.export(code))
+            runtime.job.refresh_modules()
             runtime.functions.hold(facts)
             facts.has_catalog = bool(options.durable)
         runtime.functions.hold(self)

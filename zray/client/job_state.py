@@ -35,6 +35,11 @@ class JobState:
         self.is_exiting = False
         """The interpreter is exiting. After sys.exit(), only its exit status shows a failure."""
 
+    def refresh_modules(self) -> None:
+        """Add the modules that an export has imported through lazy imports to `env_vars`."""
+        if self.modules is not None:
+            self.modules.refresh()
+
     def reloaded(self, definition: Any, revision: int) -> Any:
         """Bring `env_vars` up to date with the driver's modules.
 

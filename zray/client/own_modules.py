@@ -11,6 +11,7 @@ import warnings
 from functools import cache
 from importlib.machinery import SourceFileLoader
 from importlib.util import cache_from_source
+from itertools import accumulate
 from types import FunctionType
 from typing import Any
 
@@ -18,7 +19,8 @@ from zray.host import source_finder
 from zray.host.boot_clock import boot_time
 from zray.host.paths import modified_at
 from zray.host.source_finder import is_installed
-from zray.serialization.module_sources import Source, is_library
+from zray.serialization.lazy_imports import declared_modules
+from zray.serialization.module_sources import Source, find_module, is_library
 
 _PYC_HEADER_BYTES = 16
 _BESIDE_ZRAY = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -27,13 +29,15 @@ _BESIDE_ZRAY = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(_
 def own_modules(folder: str) -> dict[str, str]:
     """Return the file of each imported module that no installer has put in its place.
 
+    A lazy import counts from its declaration, because only a worker may ever resolve it.
+
     Args:
         folder: the script's folder. Its modules count whatever else it contains.
     """
     has_installer = cache(_has_installer)
     files = {}
-    for name, module in sys.modules.copy().items():
-        attributes = _attributes_of(module)
+    loaded = {name: _attributes_of(module) for name, module in sys.modules.copy().items()}
+    for name, attributes in (_declared() | loaded).items():
         path, package = attributes.get("__file__"), name.partition(".")[0]
         if type(path) is not str or is_installed(path) or attributes.get("__name__") != name:
             continue
@@ -46,6 +50,19 @@ def own_modules(folder: str) -> dict[str, str]:
         if os.path.isfile(path) and (root == folder or not has_installer(root)):
             files[name] = path
     return files
+
+
+def _declared() -> dict[str, dict[str, Any]]:
+    """Return the attributes that the lazily imported modules and their packages would have."""
+    found: dict[str, dict[str, Any]] = {}
+    for declared in declared_modules():
+        for name in accumulate(declared.split("."), "{}.{}".format):
+            if name in sys.stdlib_module_names or (spec := find_module(name)) is None:
+                break
+            is_package = spec.submodule_search_locations is not None
+            found[name] = {"__name__": name, "__file__": spec.has_location and spec.origin}
+            found[name] |= {"__path__": ()} if is_package else {}
+    return found
 
 
 def _attributes_of(module: object) -> dict[str, Any]:

@@ -8,6 +8,7 @@ disk_reserve.py       The free space that a node keeps for journals and the GCS.
 fsync.py              Makes directory entries durable.
 gitignore.py          Matches paths against gitignore patterns.
 installation.py       Keeps running processes on their release if zray's files are replaced.
+eager_imports.py      Keeps zray's own imports eager if a program makes all imports lazy.
 interpreter.py        Tells whether zray knows the internals of this version of Python.
 log_stream.py         Timestamped lines in node.log.
 malloc_tuning.py      Makes malloc retain some freed memory for reuse, and release the rest.

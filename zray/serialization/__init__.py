@@ -30,6 +30,7 @@ Code that is pickled by value:
     main_module.py        lets plain pickle find by-value code in a worker
     child_processes.py    sends by-value code to the multiprocessing children of a worker
     annotations.py        reads annotations on all Python versions
+    lazy_imports.py       resolves the lazy imports that code uses
     stored_code.py        the code that values name by digest, for journals
 
 The state of an actor:

@@ -36,6 +36,7 @@ from zray.errors import SerializationError
 from zray.host.stdlib_patches import patch
 
 from . import main_module, sources
+from .lazy_imports import resolve_imports
 from .snapshots import is_by_reference
 
 _log = logging.getLogger("zray")
@@ -259,6 +260,7 @@ def _by_unique_name(definitions: list[Any], name_of: Callable[[Any], Name]) -> d
 
 def variables_of(function: FunctionType) -> list[Any]:
     """Return the values that a by-value pickle of a function contains."""
+    resolve_imports(function)
     namespace = function.__globals__
     names = sorted(_cloudpickle()._extract_code_globals(function.__code__))
     return [
@@ -306,6 +308,7 @@ def code_checksums(cls: type) -> set[int]:
 
 
 def _globals_and_defaults(function: FunctionType) -> dict[Any, Any]:
+    resolve_imports(function)
     names = _cloudpickle()._extract_code_globals(function.__code__)
     values = {name: function.__globals__.get(name) for name in names}
     return values | dict(enumerate(function.__defaults__ or ())) | (function.__kwdefaults__ or {})

@@ -20,6 +20,7 @@ from zray.protocol import knobs
 from . import bindings, class_cache, functions, main_module, sources, stored_code
 from .annotations import annotations_of
 from .definitions import check_globals
+from .lazy_imports import LazyImport
 from .snapshots import NotCacheableError, global_names, is_by_reference
 
 _MODULE_GLOBALS = ("__name__", "__package__", "__path__", "__file__")
@@ -46,6 +47,8 @@ def reduce_function(function: FunctionType, namespace: dict[str, Any]) -> tuple[
         raise NotCacheableError
     source = function.__globals__
     variables = {name: source[name] for name in names if name in source}
+    if LazyImport and LazyImport in map(type, variables.values()):
+        raise NotCacheableError  # The by-value pickler resolves it.
     try:
         cells = [cell.cell_contents for cell in function.__closure__ or ()]
     except ValueError:

@@ -26,6 +26,7 @@ from zray.errors import ZrayError
 from zray.protocol import knobs
 
 from . import blob, reducers, tensors
+from .lazy_imports import resolve_globals
 from .module_sources import is_users_class
 from .snapshots import is_by_reference
 
@@ -154,6 +155,7 @@ def _of_function(function: Any, *, is_strict: bool) -> Any:
     bound = name, function.__defaults__, function.__kwdefaults__, cells
     if not is_strict:  # Only its code tells a lambda from its neighbours.
         return *bound, code if code.co_name == "<lambda>" else None
+    resolve_globals(function.__globals__, code.co_names)
     used, array = map(function.__globals__.get, code.co_names), _class("numpy", "ndarray")
     return *bound, code, vars(function), [x for x in used if type(x) in ATOMS or type(x) is array]
 

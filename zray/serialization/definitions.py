@@ -20,6 +20,10 @@ from functools import cache, cached_property
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
 from typing import Any
 
+from zray.host import interpreter
+
+from .lazy_imports import LazyImport, reduce_lazy_import
+
 
 def reduce_singleton(value: Any) -> Any:
     """Return the reduction of an object that must not be copied, or None.
@@ -116,3 +120,5 @@ REDUCERS: dict[type[Any], Callable[[Any], Any]] = {
 }
 if alias := getattr(typing, "TypeAliasType", None):  # From Python 3.12 on.
     REDUCERS[alias] = _by_value_in_main("__name__", "__value__", type_params="__type_params__")
+if LazyImport is not None and interpreter.is_known:
+    REDUCERS[LazyImport] = reduce_lazy_import

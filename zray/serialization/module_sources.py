@@ -322,19 +322,19 @@ def _show_in_inspect(source: Source) -> None:
     linecache.cache[source.path] = len(source.text), None, lines, source.path
 
 
-def _find(name: str) -> ModuleSpec | None:
+def find_module(name: str) -> ModuleSpec | None:
     """Find a module as an import would, but without running the packages above it."""
     package, _dot, last = name.rpartition(".")
     if not package:
         return find_after(imported, name, None)
-    parent = _find(package)
+    parent = find_module(package)
     if parent is None or parent.submodule_search_locations is None:
         return None
     return PathFinder.find_spec(last, [*parent.submodule_search_locations])
 
 
 def _locate(name: str) -> str:
-    spec = _find(name)
+    spec = find_module(name)
     return spec.origin or "" if spec is not None and spec.has_location else ""
 
 

@@ -25,7 +25,9 @@ from zray.errors import SerializationError
 from . import class_state, enum_members, main_module, sentinels, sources, tensors
 from .annotations import annotations_of
 from .definitions import REDUCERS, check_globals, reduce_singleton
+from .lazy_imports import LazyImport, resolve_imports
 from .set_literals import with_stable_sets
+from .snapshots import is_by_reference
 
 Reducer = Callable[[Any], Any]
 BufferCallback = Callable[[pickle.PickleBuffer], Any]
@@ -128,6 +130,8 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
             self.sentinels: dict[int, Any] = {}
 
         def reducer_override(self, value: Any) -> Any:
+            if LazyImport and type(value) is FunctionType and not is_by_reference(value):
+                resolve_imports(value)
             try:
                 reduced = super().reducer_override(value)
             except Exception:

@@ -19,6 +19,7 @@ from zray.protocol import knobs
 
 from . import bindings, main_module
 from .bindings import Catalog
+from .lazy_imports import resolve_globals
 from .reducers import by_value_pickler
 
 _DEFINITION_BYTES_MAX = knobs.counts(256 << 10)
@@ -56,7 +57,9 @@ def _with_catalog(cls: type, *fields: Any) -> type:
 
 
 def _collect() -> Catalog:
-    variables = vars(sys.modules["__main__"]).copy()
+    script = vars(sys.modules["__main__"])
+    resolve_globals(script, [*script])  # The script may import a class that it once defined.
+    variables = script.copy()
     values = {name: bindings.unwrap(value) for name, value in variables.items()}
     pickles = {
         name: _pickle(value)

@@ -23,6 +23,7 @@ from typing import Any, cast
 from zray.protocol import knobs
 
 from . import class_state
+from .lazy_imports import resolve_globals, resolve_imports
 from .snapshots import is_by_reference
 
 _ATOMS = (str, bytes, int, float, bool, type(None))
@@ -66,6 +67,7 @@ def named_objects(cls: type[Any]) -> dict[str, object]:
                 namespace = getattr(inspect.unwrap(cast("Any", function)), "__globals__", {})
                 namespaces[id(namespace)] = namespace
     for namespace in namespaces.values():
+        resolve_globals(namespace, [*namespace])
         module = namespace.get("__name__")
         named |= {f"{module}.{k}": v for k, v in namespace.copy().items() if type(v) is object}
     return named
@@ -94,6 +96,7 @@ def _variables(cls: type[Any]) -> tuple[list[tuple[tuple[str, ...], Any]], set[A
         if type(function) is not FunctionType or function in seen or is_by_reference(function):
             continue
         seen.add(function)
+        resolve_imports(function)
         codes, namespace = [function.__code__], function.__globals__
         for code in codes:
             codes += [each for each in code.co_consts if type(each) is CodeType]

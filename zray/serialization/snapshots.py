@@ -38,6 +38,7 @@ from zray.protocol import knobs
 
 from . import snapshots
 from .annotations import annotations_of
+from .lazy_imports import resolve_imports
 
 # The allow-list of immutable values that a cached class may refer to.
 #
@@ -276,6 +277,7 @@ class Snapshot:
         # Python creates these two on first access, which watch() would take for a change.
         attributes, annotations = vars(function), annotations_of(function)
         self.watch(function)
+        resolve_imports(function)
         names = global_names(function.__code__)
         if names is None or not all(name.startswith("__") for name in attributes):
             raise NotCacheableError

@@ -1,0 +1,67 @@
+"""Resolves the lazy imports (PEP 810) of code that zray pickles, hashes or searches.
+
+From Python 3.15 on, a global may be a placeholder until code first uses it. zray resolves those
+that a function uses, so pickles and checksums do not depend on what the program has run so far. An
+import that fails stays lazy, and the receiver tries it again if the function ever uses it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import sys
+import types
+from collections.abc import Iterable
+from functools import reduce
+from importlib import import_module
+from typing import Any
+
+LazyImport: Any = getattr(types, "LazyImportType", None)
+"""The type of the placeholders, or None before Python 3.15."""
+
+
+def declared_modules() -> list[str]:
+    """Return the dotted names that lazy imports have declared, and that nothing has loaded yet."""
+    return sorted({*getattr(sys, "lazy_modules", ())}.difference(sys.modules))
+
+
+def resolve_globals(namespace: dict[str, Any], names: Iterable[str]) -> None:
+    """Resolve the lazy imports that have these names, as their first use would."""
+    for name in names if LazyImport else ():
+        if type(value := namespace.get(name)) is LazyImport:
+            with contextlib.suppress(Exception, SystemExit):  # A real use raises it again.
+                namespace[name] = value.resolve()
+
+
+def resolve_imports(function: types.FunctionType) -> None:
+    """Resolve the lazy imports that a function uses."""
+    if LazyImport is None:
+        return
+    cloudpickle: Any = import_module("cloudpickle.cloudpickle")
+    code, namespace = function.__code__, function.__globals__
+    resolve_globals(namespace, names := cloudpickle._extract_code_globals(code))
+    # After `lazy import a.b`, the package imports b only when code reads that attribute.
+    for package in map(namespace.get, names):
+        if type(package) is types.ModuleType and "__path__" in vars(package):
+            prefix = f"{package.__name__}."
+            for module in (each for each in declared_modules() if each.startswith(prefix)):
+                parts = module.removeprefix(prefix).split(".")
+                if all(each in code.co_names for each in parts):
+                    with contextlib.suppress(Exception, SystemExit):
+                        reduce(getattr, parts, package)
+
+
+def reduce_lazy_import(placeholder: Any) -> tuple[Any, ...]:
+    """Reduce a placeholder to its import statement."""
+    name = repr(placeholder).split("'")[1]
+    if LazyImport in map(type, gc.get_referents(placeholder)):  # It is an attribute of another one.
+        module, _dot, attribute = name.rpartition(".")
+        return declare_import, (f"from {module} import {attribute}", attribute)
+    return declare_import, (f"import {name}", name.partition(".")[0])
+
+
+def declare_import(statement: str, variable: str) -> Any:
+    """Return a new placeholder for an import statement. Stored pickles name this function."""
+    namespace: dict[str, Any] = {"__name__": "__main__"}
+    exec(f"lazy {statement}", namespace)
+    return namespace[variable]
