@@ -19,6 +19,7 @@ from typing import Any, cast
 
 from zray.client.core_worker import CoreWorker
 from zray.client.task_context import Execution
+from zray.host import interpreter
 from zray.refs import ObjectRef
 from zray.session.reference_counter import RefKey
 
@@ -93,7 +94,7 @@ class AwaitedObjects:
     def may_be_cancelled(self, task: asyncio.Task[Any], waiters: Container[int]) -> bool:
         """Return whether a timer refers to a task, or a task other than these may cancel it."""
         loop: Any = task.get_loop()
-        if not isinstance(loop, asyncio.BaseEventLoop):
+        if not (interpreter.is_known and isinstance(loop, asyncio.BaseEventLoop)):
             return True  # The timers of uvloop are invisible.
         if loop not in self._timed:
             timers = [*cast("Any", loop)._scheduled]
@@ -111,7 +112,7 @@ class AwaitedObjects:
             return self._of_thread(awaited.ident)
         if isinstance(awaited, ObjectRef):  # asyncio.wait() takes references.
             return (awaited.key,)
-        if awaited is None or awaited.done():
+        if awaited is None or awaited.done() or not interpreter.is_known:
             return ()
         if isinstance(awaited, concurrent.futures.Future):
             ref = getattr(awaited, "_awaited", None)
@@ -126,7 +127,7 @@ class AwaitedObjects:
         if (wait := self._runtime.receiver.awaited.get(thread)) is not None:
             ref_keys, is_strict = wait
             return [*ref_keys] if is_strict else ()
-        for frame in callers_of(self._stacks.get(thread)):
+        for frame in callers_of(self._stacks.get(thread)) if interpreter.is_known else ():
             module, name = frame.f_globals.get("__name__"), frame.f_code.co_name
             if not str(module).startswith(("threading", "concurrent.", "asyncio.", "selectors")):
                 break

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, NamedTuple, cast
 
 from zray.client.task_context import ExecutionInfo
+from zray.host import interpreter
 from zray.session.routes import sending_key
 
 from .. import current_task
@@ -165,7 +166,8 @@ class BackgroundErrors:
 
     def _on_done(self, origin: Origin, task: Any) -> None:
         # exception() would count as a retrieval. An exit has its own path.
-        if task._log_traceback and isinstance(task._exception, Exception):
+        is_unretrieved = getattr(task, "_log_traceback", False)
+        if is_unretrieved and isinstance(getattr(task, "_exception", None), Exception):
             self._failed[id(task._exception)] = _Failed(task, origin, self._loop.time())
             self._check_later()
 
@@ -221,7 +223,9 @@ class BackgroundErrors:
                 continue
             if not future._log_traceback or future._exception is not failed.raised:
                 self._close(failed, is_abandoned=False)
-            elif id(future) not in usable and not failed.has_running_creator:
+            elif (
+                interpreter.is_known and id(future) not in usable and not failed.has_running_creator
+            ):
                 future.exception()  # Otherwise asyncio would log it again.
                 self._close(failed, is_abandoned=True)
             elif now >= failed.failed_at + _REPORT_AFTER_S:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from zray.client.task_context import Execution
+from zray.host import interpreter
 from zray.interrupts.reentrancy import calls_user_code
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.start_hook import attributes_of, declared_transient
@@ -152,7 +153,7 @@ def shared_tasks(candidates: Iterable[Work], cls: type, value: Any) -> dict[Work
         if any(isinstance(v.__self__ if ismethod(v) else v, cls) for v in arguments):
             return False
         if (client := frame.f_locals.get("self")) is None:
-            return any(id(each) in public for each in consumed_by(task))
+            return not interpreter.is_known or any(id(each) in public for each in consumed_by(task))
         # A library may keep its client in a global variable of any of its modules.
         return id(client) in public or not (is_users_class(type(client)) or id(client) in private)
 
@@ -197,8 +198,10 @@ def variables_of(work: Work, cls: type) -> Iterator[Any]:
         methods = tuple(f"{base.__qualname__}." for base in cls.__mro__)
         own = (each for each in frames_of(work) if each.f_code.co_qualname.startswith(methods))
         found += (each.f_locals.get("self") for each in own)
-    else:
+    elif interpreter.is_known:
         found += gc.get_referents(*(each for each, _frame in coroutines_of(work)))
+    else:
+        found += (each for frame in frames_of(work) for each in frame.f_locals.values())
     for each in found:
         yield from gc.get_referents(each) if type(each) is CellType else (each,)
 

@@ -2,7 +2,7 @@
 
 A queue does not record its consumers, so this module looks for get() in their bytecode. A consumer
 that calls task_done() is idle if the queue has no unfinished item. Any other is idle only while it
-waits in get(), or sleeps between two polls.
+waits in get(), or sleeps between two polls. On an unknown version of Python, all work is busy.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from threading import Thread
 from types import AsyncGeneratorType, CodeType, FrameType, FunctionType
 from typing import Any
 
+from zray.host import interpreter
 from zray.serialization.start_hook import attributes_of
 
 from .bytecode import ATTRIBUTE, STORE, current_step, is_live, steps_of
@@ -81,6 +82,8 @@ def _queues_in(value: Any) -> list[Any]:
 
 def find_consumers(candidates: Iterable[Work], everything: Collection[Work]) -> dict[Work, bool]:
     """Return whether each consumer is busy. Pass tasks only in the thread of their loop."""
+    if not interpreter.is_known:
+        return dict.fromkeys(candidates, True)
     others = {frame.f_code for each in everything for frame in frames_of(each)[:1]}
     consumers = {each: queues for each in candidates if (queues := consumed_by(each, others))}
     if not consumers:

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from zray import errors
 from zray.client.task_context import Execution, ExecutionInfo
+from zray.host import interpreter
 from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import MethodField, group_of
 from zray.session.reference_counter import RefKey
@@ -152,7 +153,8 @@ class SelfWaits:
 
 def _awaits(future: object, task: object) -> bool:
     """Return whether a future is this task, or awaits it directly or through gather()."""
-    return future is task or any(_awaits(future, each) for each in _awaiters_of(task))
+    awaiters = _awaiters_of(task) if interpreter.is_known else ()
+    return future is task or any(_awaits(future, each) for each in awaiters)
 
 
 def _awaiters_of(future: object) -> Iterator[object]:

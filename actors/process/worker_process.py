@@ -197,7 +197,7 @@ class WorkerProcess(ExecutionContext):
 
     def run_exit_functions(self) -> None:
         """Run the atexit functions now, because the node kills this process after ACTOR_EXIT."""
-        atexit._run_exitfuncs()
+        getattr(atexit, "_run_exitfuncs", lambda: None)()
 
     def propagates(self, _error: BaseException) -> bool:
         """Return False: in a worker, SystemExit ends the actor that raised it."""

@@ -5,12 +5,14 @@ A generator counts from the time at which its module is imported.
 
 from __future__ import annotations
 
-import _random
 import pickle
 import random
+from collections.abc import Callable
 from sys import modules
 from types import MethodType
 from typing import Any, cast
+
+from zray.host import interpreter
 
 NUMPY_RNG_MODULE = "numpy.random.mtrand"
 """This module is imported, and seeds itself, when numpy's global RNG is first used."""
@@ -145,14 +147,16 @@ class RngWatch:
 
     def __init__(self) -> None:
         self._generator = cast("MethodType", random.getstate).__self__
-        start, end = object.__basicsize__, _random.Random.__basicsize__
-        self._python = _view(id(self._generator) + start, end - start)
+        self._read_python: Callable[[], bytes] = lambda: pickle.dumps(random.getstate(), 5)
+        if interpreter.is_known:
+            start, end = object.__basicsize__, random.Random.__mro__[1].__basicsize__
+            self._read_python = _view(id(self._generator) + start, end - start).tobytes
         self._numpy: tuple[object, memoryview] | None = None
         """The global bit generator, and the memory of its state."""
         self._seen = self._read()
 
     def _read(self) -> bytes:
-        seen = self._python.tobytes()
+        seen = self._read_python()
         if NUMPY_RNG_MODULE in modules:
             seen += self._read_numpy(modules["numpy"].random)
         if TORCH_RNG_MODULE in modules:
@@ -173,7 +177,7 @@ class RngWatch:
     def has_changed(self) -> bool:
         if NUMPY_RNG_MODULE in modules or TORCH_RNG_MODULE in modules:
             return self._read() != self._seen
-        return self._python.tobytes() != self._seen
+        return self._read_python() != self._seen
 
 
 def _view(address: int, nbytes: int) -> memoryview:

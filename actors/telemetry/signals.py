@@ -20,6 +20,7 @@ from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 from zray.client.task_context import Execution
+from zray.host import interpreter
 
 from ..actor_call import ActorCall
 from ..methods.awaited_calls import awaited_future, has_thread
@@ -54,9 +55,10 @@ class SignalWait:
     def __init__(self, running: RunningCall, threads: Mapping[int, FrameType]) -> None:
         self._running, self._threads = running, threads
         execution, future, operation = running.execution, None, ""
-        if has_thread(execution):
-            frames = [*callers_of(threads.get(thread_of(execution)))]
-        else:
+        frames = list[FrameType]()
+        if interpreter.is_known and has_thread(execution):
+            frames += callers_of(threads.get(thread_of(execution)))
+        elif interpreter.is_known:
             *_outer, task = _tasks_of(execution)
             frames, future = frames_of(task)[::-1], awaited_future(task)
         self.primitive: Any = future

@@ -61,7 +61,9 @@ def _signature(parameters: str) -> inspect.Signature:
     for part in parameters.split():
         prefix, kind = next(entry for entry in _KINDS if part.startswith(entry[0]))
         name, default, _ = part[len(prefix) :].partition("=")
-        parsed.append(inspect.Parameter(name, kind, default=None if default else inspect._empty))
+        parsed.append(
+            inspect.Parameter(name, kind, default=None if default else inspect.Parameter.empty)
+        )
     return inspect.Signature(parsed)
 
 

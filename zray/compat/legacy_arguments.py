@@ -36,7 +36,7 @@ def register_extension_codes() -> None:
 
     copyreg.add_extension() would also make pickle write them, into the program's own pickles too.
     """
-    vars(copyreg)["_inverted_registry"].update(_EXTENSION_CODES)
+    vars(copyreg).get("_inverted_registry", {}).update(_EXTENSION_CODES)
 
 
 def record_fields(data: bytes) -> tuple[Any, dict[Any, Any], dict[ObjectId, bytes | None], str]:

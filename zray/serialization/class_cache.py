@@ -29,6 +29,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from zray.errors import SerializationError
+from zray.host import interpreter
 from zray.protocol import knobs
 from zray.protocol.code_ids import CODE_ID_BYTES
 
@@ -215,6 +216,8 @@ def _define(root: type[Any]) -> Definition:
 
 def take_snapshot(root: type[Any]) -> tuple[Snapshot, list[Any]]:
     """Return a snapshot of a class and of those it refers to, and the state of each class."""
+    if not interpreter.is_known:  # The collector may not report every reference.
+        raise NotCacheableError
     snapshot, states = Snapshot(), []
     reduce = by_value_pickler()(BytesIO()).reducer_override
     snapshot.add(root)

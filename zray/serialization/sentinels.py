@@ -20,6 +20,7 @@ from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any, cast
 
+from zray.host import interpreter
 from zray.protocol import knobs
 
 from . import class_state
@@ -102,7 +103,7 @@ def _variables(cls: type[Any]) -> tuple[list[tuple[tuple[str, ...], Any]], set[A
             codes += [each for each in code.co_consts if type(each) is CodeType]
             names = [name for name in code.co_names if name in namespace]
             variables += [((*path, name), namespace[name]) for name in names]
-            compared |= _compared_names(code)
+            compared |= _compared_names(code) if interpreter.is_known else set()
     return variables, compared
 
 

@@ -34,6 +34,7 @@ from types import (
 )
 from typing import Any
 
+from zray.host import interpreter
 from zray.protocol import knobs
 
 from . import snapshots
@@ -138,6 +139,8 @@ def global_names(code: CodeType) -> tuple[str, ...] | None:
 
     Functions in one pickle share their globals, so a writer cannot be pickled apart from the rest.
     """
+    if not interpreter.is_known:
+        return None
     names: list[str] = []
     for instruction in dis.get_instructions(code):
         if instruction.opname in _STORES:

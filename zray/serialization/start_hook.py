@@ -10,7 +10,6 @@ contain data. A container whose data has been saved never becomes a resource.
 
 from __future__ import annotations
 
-import copyreg
 import gc
 import logging
 from collections import deque
@@ -200,8 +199,8 @@ def transient_since(before: dict[str, Any], value: Any) -> Transient:
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    names: list[str] = copyreg._slotnames(type(value))  # type: ignore[attr-defined]
-    slots = {name: getattr(value, name) for name in names if hasattr(value, name)}
+    state: Any = object.__getstate__(value)
+    slots = state[1] if type(state) is tuple else {}
     return {**getattr(value, "__dict__", {}), **slots}
 
 

@@ -126,7 +126,7 @@ class _Pickler(_ByValuePickler):  # type: ignore[misc]
             return self._reduce_view(value, root)
         if _is_large(value):
             return _Unpickler.shared, (self._index_of(value),)
-        if isinstance(value, BaseProxy):
+        if isinstance(value, BaseProxy) and hasattr(value, "_authkey"):
             # Unlike loky's workers, these do not inherit the key of a multiprocessing manager.
             proxy: Any = value
             rebuild, (*arguments, options) = proxy.__reduce__()

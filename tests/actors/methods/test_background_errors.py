@@ -9,6 +9,7 @@ import pytest
 
 from zray.actors.methods import background_errors
 from zray.actors.provisional_reports import ProvisionalReports
+from zray.host import interpreter
 from zray.protocol import version
 
 
@@ -96,6 +97,16 @@ def test_an_exception_that_its_creator_ignores_is_only_reported(watched, monkeyp
     runner.run(supervise())
     runner.run(until(lambda: abandoned))
     assert len(reported) == 1
+
+
+@pytest.mark.introspection
+def test_an_unknown_python_reports_a_kept_task_late_and_restarts_nothing(watched, monkeypatch):
+    runner, reported, abandoned = watched
+    monkeypatch.setattr(interpreter, "is_known", False)
+    monkeypatch.setattr(background_errors, "_REPORT_AFTER_S", 0.1)
+    task = runner.get_loop().create_task(fail())
+    runner.run(until(lambda: reported))
+    assert (reported[0].error, abandoned) == (task.exception(), [])
 
 
 @pytest.mark.reaches("actors.provisional_reports._REPORTS_MAX")

@@ -5,7 +5,9 @@ import random
 import numpy as np
 import pytest
 
+from zray.actors.recovery import rng_state
 from zray.actors.recovery.rng_state import RngState, dump_rng_state, is_continuation, reseed_rngs
+from zray.host import interpreter
 
 
 def draws():
@@ -30,6 +32,19 @@ def test_each_actor_continues_its_own_random_streams():
             its.append(draws())
             chance.save()
     assert found == {one: expected, other: expected}
+
+
+@pytest.mark.introspection
+@pytest.mark.parametrize("is_known", [True, False])
+def test_a_watch_notices_a_draw_and_reads_memory_only_on_a_known_python(is_known, monkeypatch):
+    monkeypatch.setattr(interpreter, "is_known", is_known)
+    if not is_known:
+        monkeypatch.setattr(rng_state, "modules", {})  # numpy's layout does not depend on Python.
+        monkeypatch.delattr(rng_state, "_view")
+    watch = rng_state.RngWatch()
+    assert not watch.has_changed()
+    random.random()
+    assert watch.has_changed()
 
 
 def test_the_replay_of_an_earlier_release_drops_the_cached_gaussian():
