@@ -55,7 +55,8 @@ def steps_of(code: CodeType) -> dict[int, Step]:
     hidden = Counter[str]()  # An inlined comprehension assigns its variable, and then restores it.
     nested = list[list[tuple[str, str]]]()
     for at, each in enumerate(instructions):
-        accesses, value = list[tuple[str, str]](), each.argval
+        accesses = list[tuple[str, str]]()
+        value: Any = each.argval
         if each.opname == "LOAD_FAST_AND_CLEAR":
             hidden[value] += 2
         elif type(value) is CodeType and value.co_name in _COMPREHENSIONS:  # 3.11 inlines none.
@@ -64,7 +65,8 @@ def steps_of(code: CodeType) -> dict[int, Step]:
         elif each.opname == "GET_ITER" and nested:
             accesses = nested.pop()
         kinds = [_KINDS[part] for part in _ACCESS.findall(each.opname)]
-        for kind, name in zip(kinds, value if len(kinds) > 1 else [value], strict=False):
+        names: Any = value if len(kinds) > 1 else [value]
+        for kind, name in zip(kinds, names, strict=False):
             if kind in (LOAD, STORE) and hidden[name]:
                 hidden[name] -= kind == STORE
             else:

@@ -28,7 +28,8 @@ def declared_modules() -> list[str]:
 def resolve_globals(namespace: dict[str, Any], names: Iterable[str]) -> None:
     """Resolve the lazy imports that have these names, as their first use would."""
     for name in names if LazyImport else ():
-        if type(value := namespace.get(name)) is LazyImport:
+        value: Any = namespace.get(name)
+        if type(value) is LazyImport:
             with contextlib.suppress(Exception, SystemExit):  # A real use raises it again.
                 namespace[name] = value.resolve()
 
