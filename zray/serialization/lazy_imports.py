@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import logging
 import sys
 import types
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
 from functools import reduce
 from importlib import import_module
 from typing import Any
@@ -25,12 +26,21 @@ def declared_modules() -> list[str]:
     return sorted({*getattr(sys, "lazy_modules", ())}.difference(sys.modules))
 
 
+@contextlib.contextmanager
+def _deferring_failure(name: str) -> Generator[None]:
+    """Leave an import's error to the code that uses the import, which may never run."""
+    try:
+        yield
+    except (Exception, SystemExit):
+        logging.getLogger("zray").debug("zray: the import of %s stays lazy", name, exc_info=True)
+
+
 def resolve_globals(namespace: dict[str, Any], names: Iterable[str]) -> None:
     """Resolve the lazy imports that have these names, as their first use would."""
     for name in names if LazyImport else ():
         value: Any = namespace.get(name)
         if type(value) is LazyImport:
-            with contextlib.suppress(Exception, SystemExit):  # A real use raises it again.
+            with _deferring_failure(name):
                 namespace[name] = value.resolve()
 
 
@@ -48,7 +58,7 @@ def resolve_imports(function: types.FunctionType) -> None:
             for module in (each for each in declared_modules() if each.startswith(prefix)):
                 parts = module.removeprefix(prefix).split(".")
                 if all(each in code.co_names for each in parts):
-                    with contextlib.suppress(Exception, SystemExit):
+                    with _deferring_failure(module):
                         reduce(getattr, parts, package)
 
 
