@@ -34,10 +34,12 @@ from types import (
 )
 from typing import Any
 
+from zray.host import interpreter
 from zray.protocol import knobs
 
 from . import snapshots
 from .annotations import annotations_of
+from .lazy_imports import resolve_imports
 
 # The allow-list of immutable values that a cached class may refer to.
 #
@@ -144,6 +146,8 @@ def global_names(code: CodeType) -> tuple[str, ...] | None:
 
     Functions in one pickle share their globals, so a writer cannot be pickled apart from the rest.
     """
+    if not interpreter.is_known:
+        return None
     names: list[str] = []
     for instruction in dis.get_instructions(code):
         if instruction.opname in _STORES:
@@ -283,6 +287,7 @@ class Snapshot:
         # Python creates these two on first access, which watch() would take for a change.
         attributes, annotations = vars(function), annotations_of(function)
         self.watch(function)
+        resolve_imports(function)
         names = global_names(function.__code__)
         if names is None or not all(name.startswith("__") for name in attributes):
             raise NotCacheableError
