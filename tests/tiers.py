@@ -35,6 +35,7 @@ INTROSPECTION = {
         "cluster/test_shared_clients.py",
         "cluster/test_upgrade_concurrent.py",
     ],
+    "actors/methods/bytecode.py": ["actors/methods/test_consumers.py"],
     "actors/methods/consumers.py": ["cluster/test_upgrade_background.py"],
     "actors/methods/exit_requests.py": [
         "compat/test_actor_exit.py::test_an_actor_exits_even_if_",
@@ -120,6 +121,7 @@ INTROSPECTION = {
     "zray/serialization/exception_fields.py": ["zray/serialization/test_exceptions.py"],
     "zray/serialization/functions.py": ["zray/serialization/test_functions.py"],
     "zray/serialization/inspect.py": ["zray/serialization/test_inspect.py"],
+    "zray/serialization/lazy_imports.py": ["cluster/test_lazy_imports.py"],
     "zray/serialization/pickler.py": ["zray/serialization/test_blob.py"],
     "zray/serialization/reducers.py": ["zray/serialization/test_blob.py"],
     "zray/serialization/sentinels.py": ["zray/serialization/test_like_cloudpickle.py"],

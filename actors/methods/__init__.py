@@ -34,7 +34,7 @@ Changes of code:
     versions.py            the class that a journaled actor runs, and its sources
     quiescence.py          brings an async or threaded actor to rest
     consumers.py           finds the consumers of queues that have items in progress
-    bytecode.py            reads their instructions alike on all versions of Python
+    bytecode.py            reads instructions alike on all versions of Python
     saved_state.py         encodes the state of an actor without a journal
     resources.py           finds the attributes that cannot move to another process
 """

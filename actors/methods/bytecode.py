@@ -11,6 +11,7 @@ import dis
 import re
 from collections import Counter
 from functools import lru_cache
+from graphlib import CycleError, TopologicalSorter
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -33,6 +34,7 @@ class Step(NamedTuple):
     """One instruction, as a node of the control-flow graph."""
 
     offset: int
+    opname: str
     line: int
     end_line: int
     accesses: list[tuple[str, str]]
@@ -78,7 +80,9 @@ def steps_of(code: CodeType) -> dict[int, Step]:
         handlers = [e.target for e in listing.exception_entries if e.start <= each.offset < e.end]
         line = each.positions.lineno or line
         end_line = each.positions.end_lineno or line
-        steps[each.offset] = Step(each.offset, line, end_line, accesses, successors, handlers)
+        steps[each.offset] = Step(
+            each.offset, each.opname, line, end_line, accesses, successors, handlers
+        )
     return steps
 
 
@@ -110,4 +114,24 @@ def is_live(code: CodeType, start: int, name: str, *, in_iteration: bool) -> boo
                 return True
             if STORE not in kinds:
                 pending.append(after)
+    return False
+
+
+def has_while_loop(code: CodeType) -> bool:
+    """Return whether the control-flow graph of a function has a cycle other than a `for` loop.
+
+    A backward jump proves nothing: from Python 3.12, an `except` clause returns with one.
+    """
+    steps, for_loops, graph = steps_of(code), set[int](), TopologicalSorter[int]()
+    for step in reversed(steps.values()):
+        is_prefix = step.opname == "EXTENDED_ARG" and step.offset + 2 in for_loops
+        if step.opname == "FOR_ITER" or is_prefix:
+            for_loops.add(step.offset)
+    for step in steps.values():
+        edges = (each for each in step.successors if each > step.offset or each not in for_loops)
+        graph.add(step.offset, *edges, *step.handlers)
+    try:
+        graph.prepare()
+    except CycleError:
+        return True
     return False

@@ -16,12 +16,10 @@ import dis
 import gc
 import logging
 import sys
-import types
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import lru_cache
-from graphlib import CycleError, TopologicalSorter
-from itertools import compress, pairwise
+from itertools import compress
 from types import BuiltinFunctionType, CodeType, FunctionType, MappingProxyType, ModuleType
 from typing import Any, NamedTuple
 
@@ -31,12 +29,14 @@ from zray.protocol import knobs, outcome
 from zray.protocol.arguments import StoredValues, unpack_record
 from zray.protocol.ids import ObjectId
 from zray.serialization import blob
+from zray.serialization.lazy_imports import LazyImport
 from zray.serialization.named_code import named_in
 from zray.serialization.snapshots import immutable_base
 from zray.serialization.start_hook import attributes_of
 
 from ..actor_call import ActorCall
 from ..methods.background_work import live_work, owned_by
+from ..methods.bytecode import has_while_loop
 from ..methods.instance import Instance
 from ..methods.references import is_users_module
 from .recorded_clocks import monotonic as _now
@@ -59,8 +59,6 @@ _BLOCKING_GLOBALS = frozenset((
     "__import__", "SystemExit", *_REFLECTION,
 ))  # fmt: skip
 _BLOCKING_OPCODES = frozenset(("GET_AWAITABLE", "GET_AITER", "IMPORT_NAME"))
-_LAST_OF_BLOCK = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD")
-_LAZY_IMPORT = getattr(types, "LazyImportType", None)
 _HOOKS = ("__init__", "__ray_", "__zray_", "__getstate__", "__setstate__", "__del__")
 """No expression calls these methods of the actor without naming them."""
 _SCHEMA = ("__pydantic_core_schema__", "__pydantic_decorators__", "__pydantic_fields__")
@@ -215,7 +213,7 @@ class _Reach:
             return self._of_class(value) if issubclass(kind, type) else self._of_module(value)
         if kind is FunctionType:
             return self._of_function(value)
-        if kind is _LAZY_IMPORT:
+        if kind is LazyImport:
             raise _MayBlockError
         if kind is BuiltinFunctionType:
             if value.__name__ in _BLOCKING_GLOBALS:
@@ -313,36 +311,3 @@ def _summary_of(code: CodeType) -> _Summary:
     if summary.members & _BLOCKING_MEMBERS:
         raise _MayBlockError
     return summary
-
-
-def has_while_loop(code: CodeType) -> bool:
-    """Return whether the control-flow graph of a function has a cycle other than a `for` loop.
-
-    A backward jump proves nothing: from Python 3.12, an `except` clause returns with one.
-    """
-    graph = TopologicalSorter[int]()
-    for source, target in _edges_of(code):
-        graph.add(target, source)
-    try:
-        graph.prepare()
-    except CycleError:
-        return True
-    return False
-
-
-def _edges_of(code: CodeType) -> Iterator[tuple[int, int]]:
-    """Yield the edges between the offsets of instructions, except the back edges of `for` loops."""
-    bytecode: Any = dis.Bytecode(code)
-    instructions, for_loops = [*bytecode], set[int]()
-    for each in reversed(instructions):
-        is_prefix = each.opname == "EXTENDED_ARG" and each.offset + 2 in for_loops
-        if each.opname == "FOR_ITER" or is_prefix:
-            for_loops.add(each.offset)
-    for each, following in pairwise([*instructions, None]):
-        is_backward = "BACKWARD" in each.opname
-        if each.opcode in dis.hasjrel and not (is_backward and each.argval in for_loops):
-            yield each.offset, each.argval
-        if following and not each.opname.startswith((*_LAST_OF_BLOCK, "JUMP_BACKWARD")):
-            yield each.offset, following.offset
-    for entry in bytecode.exception_entries:
-        yield from ((offset, entry.target) for offset in range(entry.start, entry.end, 2))

@@ -28,13 +28,12 @@ import pytest
 
 import zray
 from zray.actors.actor_call import ActorCall
-from zray.actors.recovery.blocking_analysis import BlockingAnalysis, has_while_loop
+from zray.actors.methods.bytecode import has_while_loop
+from zray.actors.recovery.blocking_analysis import BlockingAnalysis
 from zray.host import interpreter
 from zray.protocol import outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.serialization import blob
-
-pytestmark = pytest.mark.introspection
 
 LOG, QUEUE, LOADS = logging.getLogger(__name__), queue.Queue(), []
 
