@@ -300,7 +300,8 @@ PROGRAM = """
     if "wait" in sys.argv:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(9))
         print("waiting", flush=True)
-        signal.pause()
+        while True:  # pause() would miss a signal that arrives just before it.
+            signal.sigtimedwait((), 0.1)
     sys.exit(7)
 """
 

@@ -7,6 +7,7 @@ that only a type checker imports, and reading `__annotations__` raises NameError
 from __future__ import annotations
 
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -25,6 +26,16 @@ def annotations_of(owner: Any) -> dict[str, Any]:
             return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
     annotations: dict[str, Any] = owner.__annotations__
     return annotations
+
+
+def reduce_forward_ref(value: Any) -> Any:
+    """Reduce a ForwardRef to its text, or return None for any other value.
+
+    From Python 3.14 on, a field of a dataclass may have one that holds the scopes around it.
+    """
+    if type(value).__module__ != "annotationlib" or type(value).__name__ != "ForwardRef":
+        return None
+    return partial(type(value), module=value.__forward_module__), (value.__forward_arg__,)
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> Signature:

@@ -23,7 +23,7 @@ from zray.compat.moved_modules import forward
 from zray.errors import SerializationError
 
 from . import class_state, enum_members, main_module, sentinels, sources, tensors
-from .annotations import annotations_of
+from .annotations import annotations_of, reduce_forward_ref
 from .definitions import REDUCERS, check_globals, reduce_singleton
 from .lazy_imports import LazyImport, resolve_imports
 from .set_literals import with_stable_sets
@@ -144,7 +144,7 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
                     return enum_members.reduce_in_message(value) or reduced
                 if self.sentinels and type(value) not in custom_reducers:
                     reduced = self.sentinels.get(id(value), reduced)
-                return reduce_singleton(value) or reduced
+                return reduce_singleton(value) or reduce_forward_ref(value) or reduced
             if isinstance(value, type):
                 self.sentinels |= sentinels.reductions(value)
                 return class_state.amend_reduction(value, reduced, persistent=persistent)
