@@ -7,7 +7,7 @@ import pytest
 
 from tests import environments
 
-NAME, COMMIT, PROTOCOL = "0.4.0", "cfe9b3827bc7057eeee52e41efb4e4f7f8fea3cb", 5
+NAME, COMMIT, PROTOCOL = "0.5.0", "309bf4a45beea2b2d9d91e15106c1b542779927c", 6
 _REPOSITORY = Path(__file__).parents[1]
 
 

@@ -13,7 +13,7 @@ from zray.protocol.codec import Message, Row, kinds_of
 from zray.protocol.version import own_release
 
 OWN = own_release()
-RELEASE, RELEASED_PROTOCOL = "0.4.0", 5
+RELEASE, RELEASED_PROTOCOL = "0.5.0", 6
 DRAIN, CHECKPOINT = "protocol.peer_messages.Drain", "journal.checkpoints.Checkpoint"
 
 
@@ -41,6 +41,12 @@ def test_the_source_works_with_the_last_release(current):
         problems += [f"{each.entry} {each.what}" for each in found if each.effect == NEEDS_VERSION]
     assert not problems, report(problems)
     assert OWN.oldest <= RELEASED_PROTOCOL
+
+
+def test_the_source_reads_the_records_of_release_0_4(current):
+    found = schema.changes(schema.recorded("0.4.0"), current)
+    problems = [f"{each.entry} {each.what}" for each in found if each.effect == BREAKS]
+    assert not problems, report(problems)
 
 
 def test_the_schema_has_every_message(current):
