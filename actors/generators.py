@@ -18,7 +18,6 @@ from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import return_number
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
-from zray.protocol.specs import FINGERPRINTS, checksums_in_use
 
 from .fingerprints import extended
 from .method_warnings import warn_once
@@ -54,7 +53,7 @@ class ItemSender:
             work = runner.values.work
             self._is_compared = work is not None and work.task_class.is_compared
         else:
-            self._is_compared = method.is_compared and checksums_in_use() == FINGERPRINTS
+            self._is_compared = method.is_compared
             if self._is_compared:
                 runner.values.fingerprints.begin()
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from itertools import count
 
 from zray.client.core_worker import CoreWorker
-from zray.protocol import knobs, version
+from zray.protocol import knobs
 from zray.protocol.messages import ProvisionalReport
 
 _REPORTS_MAX = knobs.waits(100)
@@ -33,8 +33,6 @@ class ProvisionalReports:
 
     def add(self, label: str, error: BaseException, is_valid: Callable[[], bool]) -> bool:
         """Queue a report. Return False if the caller must offer it again later."""
-        if version.in_use() < ProvisionalReport.since:
-            return False
         if len(self.held) >= _REPORTS_MAX:
             knobs.reached("_REPORTS_MAX")
             return False

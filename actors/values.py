@@ -20,7 +20,6 @@ from typing import Any
 from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.compat import legacy_arguments
-from zray.compat.legacy_results import ResultChecksums
 from zray.protocol import knobs, messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues, stored_inputs, unpack_record
 from zray.protocol.attempts import attempt_id
@@ -118,7 +117,6 @@ class ValueIO:
         self._credit: dict[tuple[bytes, int | str], int] = {}
         """The bytes that each caller accepts eagerly from each function (eager_results.py)."""
         self.fingerprints = Fingerprints(runtime)
-        self._old_checksums = ResultChecksums(runtime)
         self._serials = itertools.count()
 
     def load_arguments(
@@ -456,16 +454,10 @@ class ValueIO:
         encoded = encode_result(value, method)
         return self._outcome_of(value, encoded, client, number, method, is_recorded=is_recorded)
 
-    @property
-    def task_checksums(self) -> Fingerprints | ResultChecksums:
-        """The kind of checksum that all attempts of the running task compute."""
-        is_old = self.work is not None and self.work.task_class.has_old_checksums
-        return self._old_checksums if is_old else self.fingerprints
-
     def make_item(self, value: Any, client: bytes, number: int) -> tuple[bytes, int]:
         """Encode an item of a task's generator, and return its checksum too."""
         encoded = blob.encode(value)
-        checksum = self.task_checksums.of_result(value, encoded)
+        checksum = self.fingerprints.of_result(value, encoded)
         return self._outcome_of(value, encoded, client, number, checksum=checksum), checksum
 
     def _outcome_of(
@@ -498,7 +490,7 @@ class ValueIO:
                 runtime.connection.welcome["in_cluster"],
             )
             if in_cluster and not checksum and work is not None and work.task_class.is_compared:
-                checksum = self.task_checksums.of_result(value, encoded)
+                checksum = self.fingerprints.of_result(value, encoded)
             attempt = attempt_id(process, next(self._serials), checksum)
             result = runtime.objects.write_result(
                 encoded, result_id, holder, nested_ids, attempt, push=is_wanted

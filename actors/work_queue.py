@@ -15,7 +15,7 @@ from zray.client.task_context import ExecutionInfo
 from zray.protocol.arguments import calls_in, task_name
 from zray.protocol.ids import owner_in
 from zray.protocol.rows import ActorStart, Usage
-from zray.protocol.specs import ANY_ATTEMPT, OLD_CHECKSUMS, TaskSpec
+from zray.protocol.specs import FINGERPRINTS, TaskSpec
 
 from .actor_call import ActorCall, Delivery
 
@@ -53,7 +53,6 @@ class LoadedTaskClass:
         "function_id",
         "group",
         "has_names",
-        "has_old_checksums",
         "info",
         "is_compared",
         "measurements_left",
@@ -81,8 +80,7 @@ class LoadedTaskClass:
         self.returns = spec.returns
         self.runs_once = spec.max_retries == 0
         """Its tasks run at most once."""
-        self.has_old_checksums = spec.comparison is OLD_CHECKSUMS
-        self.is_compared = not (self.runs_once or spec.comparison is ANY_ATTEMPT)
+        self.is_compared = not self.runs_once and spec.comparison == FINGERPRINTS
         """Its results need checksums, for the comparison with those of another attempt."""
         self.speculates = spec.speculate
         """A task may also run on another worker, and only one attempt delivers an outcome."""

@@ -331,7 +331,6 @@ class Cluster:
     def perform_membership(self) -> None:
         """Carry out the commands of the membership state machine."""
         membership = self.membership
-        membership.cluster_version = self.node.version.current
         dead_nodes: list[bytes] = []
         while membership.commands:
             command = membership.commands.pop(0)

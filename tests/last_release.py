@@ -1,4 +1,4 @@
-"""Installs the last release from the repository's history, for clusters of both releases."""
+"""Installs the last release, or an earlier one, from the repository's history."""
 
 import subprocess
 from pathlib import Path
@@ -8,15 +8,16 @@ import pytest
 from tests import environments
 
 NAME, COMMIT, PROTOCOL = "0.5.0", "309bf4a45beea2b2d9d91e15106c1b542779927c", 6
+COMMIT_OF_0_4 = "cfe9b3827bc7057eeee52e41efb4e4f7f8fea3cb"
 _REPOSITORY = Path(__file__).parents[1]
 
 
-def install(folder: Path) -> Path:
-    """Create an environment with the last release, and return its directory of programs."""
-    command = ["git", "archive", COMMIT, "zray", "brokers", "actors"]
+def install(folder: Path, commit: str = COMMIT) -> Path:
+    """Create an environment with a release, and return its directory of programs."""
+    command = ["git", "archive", commit, "zray", "brokers", "actors"]
     archive = subprocess.run(command, cwd=_REPOSITORY, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"this checkout lacks the history of {NAME}: {archive.stderr.decode()}")
+        pytest.skip(f"this checkout lacks the commit {commit}: {archive.stderr.decode()}")
     source = folder / "source"
     source.mkdir(parents=True)
     subprocess.run(["tar", "x"], cwd=source, input=archive.stdout, check=True)

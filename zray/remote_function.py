@@ -514,7 +514,7 @@ class RemoteFunction(CalledWithOptions):
             speculate=options.speculate,
             auto_resources=options.auto_resources,
             has_task_names=self._has_names,
-            comparison=specs.ANY_ATTEMPT if options.any_attempt else specs.checksums_in_use(),
+            comparison=specs.ANY_ATTEMPT if options.any_attempt else specs.FINGERPRINTS,
         )
         return code.classes.get(runtime, spec)
 

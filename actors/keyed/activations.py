@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
-from zray.protocol import knobs, version
+from zray.protocol import knobs
 from zray.serialization.blob import PLAIN
 from zray.serialization.instance_state import EncodedState, is_reloaded
 from zray.serialization.routing_keys import unpack_key
@@ -186,7 +186,7 @@ class Activations:
             if (timer := live.get(number)) and (timer.period_s or timer.tick not in ticks)
         )
         row, mark = HOOK_TIMER + key.slot, key.packed if key.hook_timers else None
-        if self._store.read(row) != mark and (mark is None or version.in_use() >= 6):
+        if self._store.read(row) != mark:
             self._store.put(row, mark)
 
     def on_loaded(self, turn: Turn) -> None:

@@ -23,7 +23,7 @@ In format 2, the first byte of a row's key gives its kind:
     g  a format number, which is 1, and the key of a state's row follow; the value is the state of
        its random generators (actors/recovery/rng_state.py)
     w  a format number, which is 1, and the key of a state's row follow; the value is a packed key
-       whose start hook has set a timer (activations.py; from cluster version 6)
+       whose start hook has set a timer (activations.py)
     #  nothing follows; the value is the format number
 
 Each value starts with a CRC-32 of the row, and the generation that wrote it. Format 1 has neither.

@@ -29,7 +29,7 @@ class Shard(HasStore):
         self.__setstate__([count, {}, {}])
 
     def __getstate__(self) -> Any:
-        return [self._count, None if self.store.logs_rows else self._rows, self._live]
+        return [self._count, None, self._live]  # The journal has the rows in ROWS records.
 
     def __setstate__(self, state: Any) -> None:
         if isinstance(state, dict):  # The migrator converts these attributes.

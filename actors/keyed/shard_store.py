@@ -2,7 +2,7 @@
 
 Each checkpoint follows a ROWS record with the changed rows, so all rows that change between two
 checkpoints commit together. They move to the database from time to time, after the journal with the
-same rows is on the disk. Up to cluster version 5, each checkpoint has all recent rows instead.
+same rows is on the disk. A checkpoint of cluster version 5 has all recent rows instead.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from zray.client import global_state
 from zray.journal.checkpoints import ShardRecord
 from zray.journal.journal import DATABASE_SUFFIX, Journal
 from zray.journal.journal_reader import ROWS
-from zray.protocol import knobs, version
+from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
 from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from .open_calls import OpenCalls
     from .subscriptions import KeySubscriptions
 
-_ROWS_VERSION = 6
 _CHECKED_MAX = knobs.raises(1000)
 """The number of keys of a shard whose states an upgrade tries to load before it commits. If the new
 code cannot load the state of another key, the calls to that key raise the error."""
@@ -74,8 +73,6 @@ class ShardStore(StateStore):
         self.instance_class = instance_class
         self.anchor = info.database
         self._rows, self._recent = rows, RecentRows(rows)
-        self.logs_rows = False
-        """Whether the journal has the recent rows in ROWS records, and not in the Shard."""
         self._has_rows_record = False
         self._thread = get_ident()
         self.before_write: Callable[[], None] = lambda: None
@@ -102,17 +99,16 @@ class ShardStore(StateStore):
     # -- The steps of a StateStore ---------------------------------------------------------------
 
     def before_checkpoint(self) -> None:
-        self.logs_rows = version.in_use() >= _ROWS_VERSION
         if self.executor is not None:
             self.executor.open_calls.record_holes()
             self.refs.move_results()
 
     def write_changes(self, journal: Journal, /, *, is_complete: bool) -> None:
-        is_complete |= not (self.logs_rows and self._has_rows_record)
+        is_complete |= not self._has_rows_record
         rows = self._recent.take_for_checkpoint(is_complete=is_complete)
-        if self.logs_rows and (rows or is_complete):
+        if rows or is_complete:
             journal.append(ROWS, packb((is_complete, rows)))
-        self.has_changes, self._has_rows_record = False, self.logs_rows
+        self.has_changes, self._has_rows_record = False, True
 
     def record(self) -> ShardRecord:
         return ShardRecord(self.anchor.version, self.anchor.key_count, self.anchor.timer_count)

@@ -256,7 +256,7 @@ class KeySubscriptions(OwnShard):
         fields = RouteFields(
             is_journaled=True, durable=spec.durable, name=name, address=spec.address
         )
-        route_fields = actor, spec.max_pending_calls, *fields.row(actor)
+        route_fields = actor, spec.max_pending_calls, *fields.row()
         method = route_fields, row.spec, row.call_name
         entry = Row(row.prefix, row.backlog, method, is_journaled=True, conflates=row.conflates)
         self._index.put(self._entry_key(row), packb(entry))

@@ -19,7 +19,7 @@ from zray.client import global_state
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import MethodOptions
-from zray.protocol import knobs, version
+from zray.protocol import knobs
 from zray.protocol.ids import owner_in
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
 from zray.protocol.method_names import STORE_SUBSCRIPTIONS, UPGRADE, CallTarget, MethodField
@@ -427,12 +427,6 @@ class Instance:
 
     def _compares_items(self, overrides: Mapping[str, Any], options: MethodOptions | None) -> bool:
         any_attempt = overrides.get("any attempt", options and options.any_attempt)
-        if any_attempt is False and not self.spec.is_journaled and version.in_use() < 6:
-            raise errors.OptionError(
-                "any_attempt=False of a method needs the cluster version 6: finish the upgrade with"
-                " `zray-node cluster-version --raise`",
-                option="any_attempt",
-            )
         return not (any_attempt or self.spec.is_journaled)
 
     def _function(self, name: str) -> Callable[..., Any]:

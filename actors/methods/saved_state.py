@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from zray.protocol import version
 from zray.refs import ObjectRef
 from zray.serialization.instance_state import StateCodec
 from zray.serialization.start_hook import Transient, attributes_of
@@ -18,8 +17,8 @@ class SavedState(NamedTuple):
 
     state: bytes
     arguments: bytes
-    """The arguments of __init__ if that must run again to create resources, or else b"". From
-    cluster version 6, the names of the deleted attributes follow them."""
+    """The arguments of __init__ if that must run again to create resources, or else b"". The
+    names of the deleted attributes follow them."""
     refs: list[ObjectRef[Any]]
     failure: str = ""
     """Set if the actor has stopped, but only an earlier state could be saved."""
@@ -37,6 +36,5 @@ def save_state(instance: Instance, transient: Transient) -> SavedState:
     if instance.construction is None:
         return SavedState(state, b"", [*encoded.refs])
     deleted = sorted(instance.construction.data.difference(attributes_of(instance.value)))
-    trailer = deleted if version.in_use() >= 6 else ()
-    arguments = codec.dumps((*instance.construction.arguments, *trailer))
+    arguments = codec.dumps((*instance.construction.arguments, *deleted))
     return SavedState(state, b"".join(arguments.parts), [*encoded.refs, *arguments.refs])

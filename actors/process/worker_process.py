@@ -19,7 +19,7 @@ from zray.errors import RuntimeEnvSetupError
 from zray.host.descendants import tag_descendants
 from zray.host.paths import inode_of
 from zray.net.retry import start_thread
-from zray.protocol import messages, version
+from zray.protocol import messages
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX
 from zray.protocol.runtime_env import MODULES, ScriptModules, merge_runtime_env
 from zray.protocol.units import CPU
@@ -99,10 +99,9 @@ class WorkerProcess(ExecutionContext):
     def wait_for_readers(self) -> None:
         """Block until callers have read some of their results or have died (backpressure)."""
         report_at, is_reported = time.monotonic() + _UNREAD_S, False
-        may_report = version.in_use() >= messages.AwaitsReaders.since
         while self.is_congested and self.exiting is None:
             self.runtime.receiver.drain_outbound(_DRAIN_POLL_S, DIRECT_BACKLOG_BYTES_MAX)
-            if may_report and not is_reported and time.monotonic() > report_at:
+            if not is_reported and time.monotonic() > report_at:
                 is_reported = True
                 self.runtime.sender.notify(messages.AwaitsReaders(True))
         if is_reported:

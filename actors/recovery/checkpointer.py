@@ -27,7 +27,7 @@ from msgspec import Struct
 from zray import errors
 from zray.journal import journal_reader
 from zray.journal.checkpoints import AttemptRecord, Checkpoint, Origin, Submission, TimerRecord
-from zray.protocol import knobs, version
+from zray.protocol import knobs
 from zray.protocol.ids import ObjectId, number_of
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.packing import packb
@@ -46,7 +46,7 @@ from .blocking_analysis import BlockingAnalysis
 from .commit_watchdog import CommitWatchdog
 from .durability import abort_actor
 from .fencing import FencingToken
-from .last_checkpoint import READS_VERSION, SMALL_STATE_BYTES, LastCheckpoint, Outputs, identity_of
+from .last_checkpoint import SMALL_STATE_BYTES, LastCheckpoint, Outputs, identity_of
 from .object_archive import Ref
 from .pending_refs import PendingSubmissions, arguments_of, is_self_contained_call, rows_for_resume
 from .rng_state import RngChanges
@@ -474,7 +474,7 @@ class Checkpointer:
         if moves_start:
             self._preamble_bytes = offset - begin
             journal.start_at(begin)
-        if self._has_reads and version.in_use() >= READS_VERSION:
+        if self._has_reads:
             state = identity_of(encoded)
             self._last = LastCheckpoint(self._outputs(), state, timers, pending, known)
         return arguments

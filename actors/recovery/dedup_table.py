@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from zray.journal import journal_reader
-from zray.protocol import knobs, outcome, version
+from zray.protocol import knobs, outcome
 from zray.protocol.attempts import split_attempt
 from zray.protocol.ids import ObjectId, object_id, return_number
 from zray.protocol.method_names import (
@@ -41,7 +41,7 @@ from zray.protocol.method_names import (
 from zray.protocol.packing import packb, unpackb
 
 from .call_matching import MOVED, Callee, CallMatcher, Claim
-from .idempotency_keys import LANE_LEN, MATCHING_VERSION
+from .idempotency_keys import LANE_LEN
 
 BYTES_MAX = knobs.raises(1 << 30)
 """The size of the results that a journaled actor keeps for all unfinished tasks and calls, or
@@ -536,8 +536,7 @@ def _entry_prefix(method: str) -> bytes:
 
 
 def _encode_entry(call: FinishedCall) -> bytes:
-    is_new = call.claims or (call.sizes and version.in_use() >= MATCHING_VERSION)
-    later = (call.claims, call.sizes) if is_new else ()
+    later = (call.claims, call.sizes) if call.claims or call.sizes else ()
     packed: bytes = packb((call.method, call.client, call.number, call.outcomes, *later))
     return packed
 

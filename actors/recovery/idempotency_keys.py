@@ -29,8 +29,6 @@ from zray.protocol.method_names import POSITION_BYTES, IdempotencyKey, MethodFie
 from zray.protocol.packing import packb
 from zray.session.routes import ActorName
 
-MATCHING_VERSION = 6
-"""From this cluster version, a task's calls have fingerprints, and submitters send receipts."""
 _FEW = 8
 LANE_LEN = 1 << 32
 _LANES = (1 << 30) - 1

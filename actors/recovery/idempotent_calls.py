@@ -21,7 +21,7 @@ from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.client.arguments import Arguments
 from zray.client.task_context import Execution
-from zray.protocol import knobs, messages, version
+from zray.protocol import knobs, messages
 from zray.protocol.deadlines import Deadline
 from zray.protocol.ids import OBJECT_ID_BYTES, ProcessId, node_of, number_of, owner_of
 from zray.protocol.method_names import (
@@ -46,7 +46,7 @@ from ..fingerprints import is_inherited
 from ..method_warnings import warn_once
 from ..origins import running_origins
 from .call_matching import NESTED_BITS
-from .idempotency_keys import MATCHING_VERSION, IdempotencyKeys, lane_at, lane_of
+from .idempotency_keys import IdempotencyKeys, lane_at, lane_of
 
 _READY = "__ray_ready__"
 _WITHOUT_REDUCER = frozenset((*PLAIN, ObjectRef))
@@ -75,7 +75,7 @@ class IdempotentCalls:
         self._prefixes: dict[tuple[bytes, str | bytes], bytes] = {}
         """The prefix of that task's method fields, by actor and method."""
         self._attempt = b""
-        """The id of that task's attempt, or b"" if the cluster version allows no tags."""
+        """The id of that task's attempt, or b"" in a journaled actor, whose calls have no tags."""
         self._checked: object = None
         """The task and the number of routes for which on_submitted() has last searched those."""
         self._asked: set[ProcessId] = set()
@@ -192,8 +192,7 @@ class IdempotentCalls:
         state = execution, execution and execution.current_number(), len(routes)
         if state != self._checked:
             self._checked = state
-            has_journaled = any(each.is_journaled for each in [*routes.values()])
-            if has_journaled and version.in_use() >= MATCHING_VERSION:
+            if any(each.is_journaled for each in [*routes.values()]):
                 self._context.fingerprints.follow_task()
 
     def _fingerprint_of(self, values: tuple[Any, ...]) -> int:
@@ -248,7 +247,7 @@ class IdempotentCalls:
         self.has_unreported = True
         with self._lock:
             has_returned = self.idempotency_keys.begin(parent, self._context.queue.running)
-            if self._context.journaled is None and version.in_use() >= MATCHING_VERSION:
+            if self._context.journaled is None:
                 count = self.idempotency_keys.attempt % (1 << 32)
                 self._attempt = self._runtime.connection.process + count.to_bytes(4)
             if not has_returned:
@@ -293,8 +292,7 @@ class IdempotentCalls:
                 self._ask_for_receipts()
 
     def _needs_receipt(self, task: ParentId) -> bool:
-        is_remote = node_of(task[-OBJECT_ID_BYTES:]) != self._runtime.connection.node
-        return is_remote and version.in_use() >= MATCHING_VERSION
+        return node_of(task[-OBJECT_ID_BYTES:]) != self._runtime.connection.node
 
     def _ask_for_receipts(self) -> None:
         with self._lock:

@@ -15,9 +15,6 @@ from zray.journal.checkpoints import Submission, TimerRecord
 from zray.protocol.ids import ObjectId
 from zray.serialization.instance_state import EncodedState
 
-READS_VERSION = 6
-"""From this cluster version, callers ignore a worker's late reply to a call that they have sent to
-its successor (zray/session/actor_submitter.py). An unwritten call may have another result there."""
 SMALL_STATE_BYTES = 1 << 20
 _SEED = int.from_bytes(os.urandom(8))
 

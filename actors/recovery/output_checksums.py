@@ -11,7 +11,7 @@ from threading import get_ident
 from typing import Any
 
 from zray.compat import legacy_outputs
-from zray.protocol.specs import FINGERPRINTS, checksums_in_use
+from zray.protocol.specs import FINGERPRINTS
 from zray.refs import ObjectRef
 from zray.session.reference_counter import RefKey
 
@@ -30,7 +30,7 @@ class OutputChecksums:
         self._fingerprints, self._attempts = fingerprints, attempts
         self._first_number, self._thread = first_number, get_ident()
         recorded = attempts.kind_of_checksums()
-        self._kind = checksums_in_use() if recorded is None else recorded
+        self._kind = FINGERPRINTS if recorded is None else recorded
         self._passed: PassedRefs | None = None
 
     def of_item(self, value: Any) -> tuple[SentItem, Refs]:

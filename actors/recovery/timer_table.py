@@ -24,7 +24,7 @@ from zray.client.call_timers import Timer
 from zray.compat.legacy_calls import called_key
 from zray.journal.checkpoints import Checkpoint, ClockMark, TimerRecord
 from zray.journal.journal_reader import JournaledCall
-from zray.protocol import knobs, version
+from zray.protocol import knobs
 from zray.protocol.ids import ObjectId
 from zray.protocol.method_names import name_of
 from zray.refs import restore
@@ -47,8 +47,6 @@ TIMER_LABEL = "timer"
 """The label of the INTERACTION record of a new timer."""
 _TICKS_MAX = knobs.tunes(256, tiny=2)
 """The number of timers that share one __zray_timer__ call. Its arguments must stay inline."""
-_TICKS_VERSION = 6
-"""Before this cluster version, each timer has a call of its own."""
 
 
 class TimerCall(NamedTuple):
@@ -123,7 +121,7 @@ class _JournaledTimer(Timer):
         The trigger of a watch gets its value only as an argument of its own.
         """
         is_repeatable = self.route.is_journaled and self.route.max_pending_calls < 0
-        return is_repeatable and self.watched is None and version.in_use() >= _TICKS_VERSION
+        return is_repeatable and self.watched is None
 
     def fire(self) -> None:
         self.table.request_call(self)

@@ -122,11 +122,11 @@ class TaskInvoker:
         in_cluster = self.context.runtime.connection.welcome["in_cluster"]
         returns = task_class.returns
         if task_class.is_compared and (returns == STREAMING or (returns > 1 and in_cluster)):
-            self.values.task_checksums.begin()
+            self.values.fingerprints.begin()
         try:
             return self._run_many(running, task_class, data)
         finally:
-            self.values.task_checksums.end()
+            self.values.fingerprints.end()
 
     def _run_many(
         self, running: Execution, task_class: LoadedTaskClass, data: bytes

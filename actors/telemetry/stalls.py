@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from zray.client.debug_state import ROWS_MAX
-from zray.protocol import knobs, messages, version
+from zray.protocol import knobs, messages
 from zray.protocol.ids import object_id
 from zray.protocol.rows import BlockedCall, QueueWait
 from zray.serialization.routing_keys import unpack_key
@@ -58,11 +58,10 @@ class StallWatch:
 
     def _tick(self) -> None:
         now, calls = time.monotonic(), list[BlockedCall]()
-        if version.in_use() >= messages.CallsBlocked.since:
-            try:
-                calls = self._blocked(self._due(now), now)
-            except Exception:  # Running code changes the stacks, and the I/O thread must survive.
-                logging.getLogger("zray").debug("the search for stalls has failed", exc_info=True)
+        try:
+            calls = self._blocked(self._due(now), now)
+        except Exception:  # Running code changes the stacks, and the I/O thread must survive.
+            logging.getLogger("zray").debug("the search for stalls has failed", exc_info=True)
         if calls:
             self._runtime.sender.notify(messages.CallsBlocked(calls))
         self.start()

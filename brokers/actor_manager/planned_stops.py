@@ -5,7 +5,7 @@ because calls to an actor that has moved run on its new node. A stopping node st
 together, and ignores the moves meanwhile, so that only one node at a time polls a worker.
 
 The node polls with QUIESCE, which also renews the worker's hold on its calls. If the node dies, the
-hold expires and the actors serve again. Below cluster version 6, a stop waits for nothing.
+hold expires and the actors serve again.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from zray.protocol import version
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import UPGRADE_DRAIN_S
 from zray.protocol.messages import Quiesce, QuiesceReply
@@ -76,8 +75,7 @@ class PlannedStops:
     ) -> None:
         """Call `finish` when a worker is quiescent. See _Move for the callbacks."""
         now = self._loop.now
-        may_wait = timeout_s > 0 and version.in_use() >= Quiesce.since
-        if not (may_wait and self._manager.by_worker.get(worker)):
+        if not (timeout_s > 0 and self._manager.by_worker.get(worker)):
             finish()
             return
         if worker in self._moves:
@@ -137,15 +135,11 @@ class PlannedStops:
 
     def stop_node(self, reason: str, timeout_s: float = UPGRADE_DRAIN_S) -> None:
         """Stop this node after the running calls of its actors, or after the timeout."""
-        if not self._stop_reason and 0 < self._node.version.current < Quiesce.since:
-            _log.info("a stop waits for calls only after `zray-node cluster-version --raise`")
         self._stop_reason = self._stop_reason or reason
         self.quiesce_node(timeout_s)
         self._stop_node_if_due()
 
     def _own_workers(self) -> list[ProcessId]:
-        if version.in_use() < Quiesce.since:
-            return []
         leases = self._node.scheduler.remote_grants.leases
         workers = [worker for worker, lease in leases.items() if lease.for_actor]
         for worker, actor_ids in self._manager.by_worker.items():

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 from zray import errors
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, node_of
-from zray.protocol.version import VERSION_TOO_LOW
 
 from .termination import KILLED
 
@@ -49,8 +48,7 @@ class RemoteActors:
         reconnected or failed over.
 
         Raises:
-            ActorUnavailableError: the node has neither reconnected nor failed over in time, or the
-                cluster version allows no link to it.
+            ActorUnavailableError: the node has neither reconnected nor failed over in time.
         """
         cluster, loop = self._cluster, self._node.loop
         deadline = loop.now + OWNER_NODE_TIMEOUT_S + cluster.membership.extra_wait_s
@@ -61,21 +59,12 @@ class RemoteActors:
                 except errors.ActorUnavailableError as error:
                     if error.reason != _UNREACHABLE or not is_idempotent:
                         raise
-            elif refusal := self.link_to_owner(actor):
-                raise refusal
+            else:
+                cluster.membership.want_link(node_of(actor), loop.now)
             if loop.now >= deadline:
                 raise _unreachable_error(actor, cluster.membership.owner_node_of(actor))
             await loop.sleep(_POLL_S)
         return 0
-
-    def link_to_owner(self, actor: ActorId) -> errors.ActorUnavailableError | None:
-        """Ask for a link to an actor's owner node. Return an error if the version allows none."""
-        membership = self._cluster.membership
-        membership.want_link(node_of(actor), self._node.loop.now)
-        if not membership.needs_raise(node_of(actor)):
-            return None
-        text = f"actor {actor.hex()} is out of reach: {VERSION_TOO_LOW}"
-        return errors.ActorUnavailableError(text, actor_id=actor.hex(), reason=VERSION_TOO_LOW)
 
     async def incarnations(self, owner_node: NodeId, actor: ActorId) -> int:
         """Return an actor's number of incarnations, or 0 if it is dead or has no owner node.

@@ -19,9 +19,7 @@ from msgspec.structs import replace
 from zray.protocol import messages, peer_messages
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
-from zray.protocol.rows import UNREACHABLE, ActorStatus
 
-from ..processes.outcomes import error_outcome
 from .death_notices import death_row, send_states
 from .manager import Death
 
@@ -35,14 +33,11 @@ class ActorSubscriptions:
     def __init__(self, cluster: Cluster) -> None:
         self._node, self._sender = cluster.node, cluster.node.sender
         self._members, self._successors = cluster.members, cluster.successors
-        self._remote_actors = cluster.remote_actors
         self._membership, self._catch_up = cluster.membership, cluster.catch_up
         self._subscribed_at: dict[ActorId, NodeId] = {}
         """The owner node at which each watched actor is subscribed."""
         self.awaiting_failover: set[ActorId] = set()
         """The watched actors whose owner node is currently unknown."""
-        self._unanswered: dict[ActorId, set[ProcessId]] = {}
-        """The processes whose WATCH_ACTOR for one of those actors has had no reply."""
         self.by_actor: dict[ActorId, set[ProcessId]] = {}
         self.by_place: dict[tuple[NodeId, ProcessId], set[ProcessId]] = {}
         """By (owner node, worker): the processes that this owner node has directed to this worker.
@@ -63,8 +58,6 @@ class ActorSubscriptions:
     def _watch(self, process: ProcessId, actor: ActorId) -> None:
         self.by_actor.setdefault(actor, set()).add(process)
         self._subscribe(actor, "the node that made it is not there")
-        if actor in self.awaiting_failover and process != self._node.node_id:
-            self._unanswered.setdefault(actor, set()).add(process)
 
     def _subscribe(self, actor: ActorId, cause: str) -> None:
         """Subscribe at the actor's owner node. If it has none, report the actor dead with
@@ -73,13 +66,8 @@ class ActorSubscriptions:
         if owner_node is None:
             self.awaiting_failover.add(actor)
             self._subscribed_at.pop(actor, None)
-            # The next tick sends the refusal, which paces a process that keeps asking.
-            if (error := self._remote_actors.link_to_owner(actor)) and actor in self._unanswered:
-                row = ActorStatus(actor, UNREACHABLE, None, None, 0, error_outcome(error))
-                for process in sorted(self._unanswered.pop(actor) & self.by_actor[actor]):
-                    self._sender.send(process, messages.ActorState([row]))
+            self._membership.want_link(node_of(actor), self._node.loop.now)
             return
-        self._unanswered.pop(actor, None)
         self.awaiting_failover.discard(actor)
         if owner_node == b"":
             self._report_dead(actor, sorted(self._forget(actor)), cause)
@@ -92,7 +80,6 @@ class ActorSubscriptions:
 
     def _forget(self, actor: ActorId) -> set[ProcessId]:
         self._executing_nodes.pop(actor, None)
-        self._unanswered.pop(actor, None)
         self._subscribed_at.pop(actor, None)
         self.awaiting_failover.discard(actor)
         return self.by_actor.pop(actor, set())

@@ -25,7 +25,6 @@ from zray.protocol.ids import ActorId, NodeId, ProcessId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec, encode_handle
-from zray.protocol.version import VERSION_TOO_LOW
 
 from ..gcs import commands as gcs_commands
 from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_key
@@ -51,8 +50,6 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-_NAME_RELEASE_S = 8.0
-"""The time that the GCS may need, beyond a lease, to free the names of a dead node."""
 _RETRY_S = 0.1
 """The delay before retrying a name that a dead actor is about to free."""
 
@@ -137,19 +134,12 @@ class GcsTables:
     async def _claim_name(self, record: dict[str, Any]) -> bool:
         """Register a record, and retry while a dead actor has its name."""
         loop, remote = self._node.loop, self._cluster.remote_actors
-        began = loop.now
-        deadline = began + REQUEST_TIMEOUT_S
+        deadline = loop.now + REQUEST_TIMEOUT_S
         while (holder := await self.request(gcs_commands.ActorRegister(record))) is not None:
             if loop.now >= deadline:
                 return False
-            try:
-                if holder and await remote.at_owner_node(holder, remote.incarnations):
-                    return False
-            except errors.ActorUnavailableError as error:
-                if error.reason != VERSION_TOO_LOW:
-                    raise
-                # Without a link, only a holder that outlives its lease is known to be alive.
-                deadline = began + self._cluster.membership.lease_s + _NAME_RELEASE_S
+            if holder and await remote.at_owner_node(holder, remote.incarnations):
+                return False
             await loop.sleep(_RETRY_S)
         return True
 

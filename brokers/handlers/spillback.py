@@ -14,7 +14,7 @@ import msgspec
 from zray.errors import RemoteProtocolError
 from zray.net.peer_router import Payload
 from zray.net.unix_stream import Channel
-from zray.protocol import knobs, messages, peer_messages, version
+from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.codec import Decoder, Message, kind_of
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.roles import Role
@@ -275,7 +275,7 @@ class SpillbackHandlers:
                 command.for_actor,
                 command.may_wait,
                 command.is_recovery,
-                command.is_standing and _can_withdraw(),
+                command.is_standing,
                 command.replaces,
             ),
         )
@@ -285,8 +285,7 @@ class SpillbackHandlers:
             )
 
     def withdraw_request(self, command: types.WithdrawRequest) -> None:
-        if _can_withdraw():  # Otherwise the request times out.
-            self._members.send(command.node, peer_messages.WithdrawRequest(command.request))
+        self._members.send(command.node, peer_messages.WithdrawRequest(command.request))
 
     def add_remote_worker(self, worker: bytes, pid: int) -> None:
         """Register a remote worker as a process that this node can send to."""
@@ -493,10 +492,6 @@ class SpillbackHandlers:
             return False
         self._cluster.relays.report(process, lease.requester, packed)
         return True
-
-
-def _can_withdraw() -> bool:
-    return version.in_use() >= peer_messages.WithdrawRequest.since
 
 
 def _decode_forwarded(decoder: Decoder[M], packed: bytes) -> M:

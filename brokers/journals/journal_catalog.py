@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 from zray import errors
 from zray.journal.journal_store import JournalStore
-from zray.protocol import version
 from zray.protocol.ids import ActorId
 from zray.protocol.journal_records import (
     CATALOG_ID_KEY,
@@ -148,7 +147,7 @@ class GcsCatalog(Catalog):
         writes, old = [["delete", "cluster", key]], seen.record
         if record is not None:
             writes = [["put", "cluster", key, record.pack()]]
-        elif old and old.is_durable and (old.watermark or old.root or version.in_use() >= 6):
+        elif old and old.is_durable:
             writes.append(["put", "cluster", tombstone_key(key), b""])
         # There is no timeout, because the caller could not tell whether the swap has happened.
         is_swapped, _results = await self._request(gcs_commands.Transact(unchanged, writes, []))

@@ -15,7 +15,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from zray.protocol import addresses, version
 from zray.protocol.addresses import HOLDER, INFERRED, Address
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, ActorId, NodeId
 from zray.protocol.journal_records import (
@@ -162,7 +161,7 @@ def has_other_bytecode(pickled: bytes | None) -> bool:
 def revived_spec(record: JournalRecord, job: str) -> tuple[ActorSpec, Lifecycle]:
     """Return the spec of a revived actor, without ties to its former nodes, job and objects."""
     spec, lifecycle = record.spec, record.lifecycle
-    if not (spec.durable or spec.address) and version.in_use() >= addresses.SINCE:
+    if not (spec.durable or spec.address):
         spec = replace(spec, address=Address.first(spec.namespace, spec.name or "", record.actor))
     variables = {**spec.env_vars, JOB_VARIABLE: job}
     variables.pop(OWNER_VARIABLE, None)

@@ -22,7 +22,7 @@ from zray import errors
 from zray.journal.durable_directory import salvage_advice
 from zray.journal.journal import DamagedFileError
 from zray.journal.journal_store import JournalStore
-from zray.protocol import peer_messages, version
+from zray.protocol import peer_messages
 from zray.protocol.journal_records import LIVE, JournalRecord
 
 from . import revival_policy as policy
@@ -54,8 +54,7 @@ class StaleCopies:
     @property
     def is_enabled(self) -> bool:
         """A standalone node has no witness: its catalog is in the same directory."""
-        is_known = version.in_use() >= peer_messages.CompareJournal.since
-        return is_known and self._node.cluster is not None
+        return self._node.cluster is not None
 
     # -- watermarks ------------------------------------------------------------------------------
 

@@ -715,14 +715,6 @@ class ObjectDirectory:
             else:
                 self._notify(process, object_id, entry, purpose)
 
-    def fail_requests_to(self, node: NodeId, result: bytes) -> None:
-        """Send an error to the current waiters for a node's objects."""
-        awaited = {each for objects in self._awaited_by.values() for each in objects}
-        for object_id in sorted(awaited):
-            if node_of(object_id) == node and (entry := self.entries.get(object_id)) is not None:
-                self._fail_waiters(object_id, entry, result)
-                self._drop_if_unreferenced(object_id, entry)
-
     def is_waiting(self, process: ProcessId) -> bool:
         """Return whether a process is waiting for an object that it holds."""
         held = self.held_by.get(process, ())

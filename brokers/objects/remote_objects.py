@@ -22,7 +22,6 @@ from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, ObjectId, node_of
 from zray.protocol.purposes import PULLED, Purpose
 from zray.protocol.roles import Role
-from zray.protocol.version import VERSION_TOO_LOW
 
 from ..processes.loop import SWEEP_S
 from ..processes.outcomes import error_outcome
@@ -206,8 +205,6 @@ class RemoteObjects:
                 self._directory.process_died(node)
         for node in sorted({*self._pending_messages, *self._directory.ownership.undecided}):
             self._membership.want_link(node, now)  # The node table may have lacked it at first.
-            if self._membership.needs_raise(node):
-                self._refuse_requests(node)
         for node in [
             node
             for node, early in self._pending_messages.items()
@@ -221,14 +218,6 @@ class RemoteObjects:
         for object_id in self._deferred_pulls.take_failed(now, self._is_connecting):
             self._pull_failed(object_id, "the nodes that have it can't be reached")
         self._serve_expected()
-
-    def _refuse_requests(self, node: NodeId) -> None:
-        """Fail the current requests to an owner node that this one can reach only after a raise."""
-        if node in self._pending_messages:
-            self.node_lost(node)  # The barrier must not wait for it.
-        self.ownership_transfer.node_lost(node)  # The wait for it to connect starts again.
-        error = errors.ObjectLostError(f"this object is out of reach: {VERSION_TOO_LOW}")
-        self._directory.fail_requests_to(node, error_outcome(error))
 
     def _serve_expected(self) -> None:
         for object_id in [each for each in self._expected if not self._is_expected(each)]:

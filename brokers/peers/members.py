@@ -197,7 +197,7 @@ class Members(dict[NodeId, Member]):
         A lane is FIFO, so the reply to an empty request is a cumulative acknowledgement.
         """
         try:
-            await self.request(node, FindHeld(ids=[]), Held)  # Release 0.4 answers it too.
+            await self.request(node, FindHeld(ids=[]), Held)
         except ClusterError:
             return False
         return True

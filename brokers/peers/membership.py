@@ -23,7 +23,6 @@ from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S_MIN
 from zray.protocol.link_packets import outbound_only_address
 from zray.protocol.roles import Role
-from zray.protocol.version import DRIVER_LINKS_VERSION
 
 from ..gcs.fencing_time import fencing_s
 
@@ -142,8 +141,6 @@ class Membership:
         self._dial_at: dict[NodeId, float] = {}
         self._wanted: set[NodeId] = set()
         """The live clients to which this remote driver needs a link."""
-        self.cluster_version = 0
-        """The cluster version, or 0 while it is unknown."""
         self.must_end = False
         """Whether this incarnation must end."""
 
@@ -295,11 +292,6 @@ class Membership:
         is_known = node in self.living or node in self.dead_incarnations or node in self.linked
         return own is not None and own.role is not Role.NODE and not is_known
 
-    def needs_raise(self, node: NodeId) -> bool:
-        """Return whether the cluster version is too low for a link to a live node."""
-        is_too_low = 0 < self.cluster_version < DRIVER_LINKS_VERSION
-        return is_too_low and node not in self.linked and self._is_on_demand(node)
-
     def _is_on_demand(self, node: NodeId) -> bool:
         """Return whether a node is a live client, and this one is another client or a gateway.
 
@@ -318,8 +310,8 @@ class Membership:
         if node == self.own or node in self.linked or now < self._dial_at[node]:
             return
         address = self._address_to_dial(row)
-        is_wanted = node in self._wanted and self.cluster_version >= DRIVER_LINKS_VERSION
-        if not (row.role is Role.NODE or is_wanted) or address in self._addresses.values():
+        is_wanted = row.role is Role.NODE or node in self._wanted
+        if not is_wanted or address in self._addresses.values():
             return
         self._dial_at[node] = now + REDIAL_S
         self.commands.append(Dial(node, address))

@@ -18,7 +18,7 @@ from zray.errors import RemoteProtocolError
 from zray.net.peer_dealers import LINK_BACKLOG_BYTES_MAX
 from zray.net.peer_router import Payload
 from zray.net.poller import READABLE, WRITABLE
-from zray.protocol import knobs, messages, peer_messages, relay, version
+from zray.protocol import knobs, messages, peer_messages, relay
 from zray.protocol.buffers import LONG_BYTES
 from zray.protocol.codec import Decoder, encode, kind_of
 from zray.protocol.ids import NODE_PREFIX_BYTES, NodeId, ProcessId, node_of
@@ -217,7 +217,7 @@ class Relays:
 
     async def _park_callers(self, process: ProcessId, node: NodeId) -> None:
         """Have a process park the calls from a node, until the link has drained or is gone."""
-        if (process, node) in self._parking or version.in_use() < messages.LinkBacklog.since:
+        if (process, node) in self._parking:
             return
         self._parking.add((process, node))
         self._loop.is_dirty = True  # Only a full iteration sees the new timer.

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from zray.protocol import knobs, messages, peer_messages, version
+from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import OUTPUT_BACKLOG_BYTES_MAX
 from zray.protocol.log_lines import CONTROL_PREFIX, split
@@ -175,7 +175,7 @@ class LogForwarder:
         """Have the node of a worker's driver ask for a line that may never get its newline."""
         job = self.job_of(worker.process)
         is_remote = job and node_of(bytes.fromhex(job)) != self._node
-        if is_remote and self._remote and version.in_use() >= peer_messages.OutputProbe.since:
+        if is_remote and self._remote:
             self._unfinished.setdefault(job, set()).add(worker)
             self._remote.keep_alive(job, partial(self._holds_output, job))
 

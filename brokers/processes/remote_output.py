@@ -12,7 +12,6 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from zray.errors import ClusterError
-from zray.protocol import version
 from zray.protocol.codec import encode
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import GOODBYE_TIMEOUT_S
@@ -57,7 +56,7 @@ class RemoteOutput:
 
     def send(self, job: str, lines: list[Line]) -> None:
         node, is_new = node_of(bytes.fromhex(job)), job not in self._windows
-        if is_new and (version.in_use() < OutputProbe.since or node not in self._members):
+        if is_new and node not in self._members:
             self._members.send(node, Output(job, lines))
             return
         window = self._windows.setdefault(job, OutputWindow())

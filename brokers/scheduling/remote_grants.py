@@ -17,7 +17,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from zray.errors import RemoteProtocolError
-from zray.protocol import messages, peer_messages, version
+from zray.protocol import messages, peer_messages
 from zray.protocol.runtime_env import preload_of
 
 from ..processes.jobs import Environment, job_of
@@ -38,8 +38,6 @@ _REVOKE_IDLE_INTERVAL_S = 0.01
 """The minimum interval between two revocations of idle workers."""
 _REQUEST_TIMEOUT_S = 1.0
 """A request that has waited this long is refused, so that its node considers other nodes again."""
-_KEEPS_SINCE = 6
-"""The first protocol version in which a requester returns a dead worker."""
 _TERM_S = 1.0
 """A lease ends after this time if a claim starves. Only so does that claim get passed over and age.
 """
@@ -295,8 +293,7 @@ class RemoteGrants:
             return
         died = GrantedWorkerDied(lease.requester, worker.process, reason, bool(worker.oom_reason))
         if lease.for_actor and worker.grant is not None and worker.grant.amounts:
-            died.is_kept = version.in_use() >= _KEEPS_SINCE
-        if died.is_kept:
+            died.is_kept = True
             kept, worker.grant = KeptGrant(worker.process, worker.grant, lease.requester), None
             self._kept_grants.keep(worker.process, kept)
         self._state.commands.append(died)

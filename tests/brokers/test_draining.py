@@ -23,7 +23,6 @@ from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.protocol import peer_messages
 from zray.protocol.ids import node_id, process_id
-from zray.protocol.limits import PROTOCOL_VERSION
 from zray.protocol.specs import ActorSpec, Lifecycle
 
 OWN, OTHER = node_id(b"ours"), node_id(b"them")
@@ -50,7 +49,6 @@ class World(dict[bytes, Any]):
         self.on = self.on_any_peer = self.call_every = self.call_at = self.cancel = Mock()
         self.stopping = None
         node = Mock(node_id=OWN, loop=self, scheduler=self.scheduler, processes=self.processes)
-        node.version.current = PROTOCOL_VERSION
         node.actor_manager = self.manager
         node.planned_stops = PlannedStops(node)
         node.revival.claims = None

@@ -30,7 +30,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     (
         *("zray.session*", "zray.options*", "zray.serialization*", "zray.store*"),
         *("zray.compat.fingerprint", "zray.compat.legacy_calls", "zray.compat.legacy_checkpoint"),
-        *("zray.compat.legacy_pickles", "zray.compat.legacy_lookups"),
+        "zray.compat.legacy_pickles",
         "zray.util.scheduling_strategies",  # Option values, at Ray's import path.
     ),
     ("zray.host*", "zray.net*", "zray.journal*"),
@@ -41,8 +41,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         *("zray.decorators", "zray.signatures", "zray.state", "zray.dag", "zray.logging_config"),
         *("zray.steps", "zray.supervision", "zray.keyed_actors", "zray.groups*", "zray.topics*"),
         *("zray.compat.legacy_handles", "zray.compat.legacy_revivals"),
-        *("zray.compat.legacy_outputs", "zray.compat.legacy_results"),
-        "zray.compat.legacy_content_hash",
+        "zray.compat.legacy_outputs",
     ),
     ("zray.embedding*",),
     (

@@ -1,4 +1,4 @@
-"""Follows revivable actors from a cluster of release 0.4.0 through a rollback and the raise."""
+"""Follows revivable actors from release 0.4.0 to this one, by a full stop at cluster version 5."""
 
 import json
 import subprocess
@@ -79,16 +79,20 @@ PROGRAM = """
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_stored_handles_timers_and_subscriptions_outlast_the_upgrade(place, tmp_path):
-    old, new = last_release.install(tmp_path / "old"), Path(sys.executable).parent
+@pytest.mark.parametrize("has_run_0_5", [False, True])
+def test_stored_handles_timers_and_subscriptions_outlast_the_upgrade(place, tmp_path, has_run_0_5):
+    old = last_release.install(tmp_path / "old", last_release.COMMIT_OF_0_4)
+    new = Path(sys.executable).parent
     where = {"env": place.env | {"PYTHONPATH": ""}, "cwd": place.folder, "text": True}
     program = place.program(PROGRAM)
+    running = {}
 
     def command(release, name, *words):
         line = [release / "zray-node", *words, "--dir", place.folder / name]
         return subprocess.check_output(line, timeout=90, **where)
 
     def start(release, name):
+        running[name] = release
         role = ("--head",) if name == "near" else ("--join", head["address"])
         resources = "--resources", json.dumps({name: 1})
         return json.loads(
@@ -97,7 +101,7 @@ def test_stored_handles_timers_and_subscriptions_outlast_the_upgrade(place, tmp_
 
     def restart(release, *names):
         for name in reversed(names):
-            command(release, name, "stop")
+            command(running[name], name, "stop")
         for name in names:
             start(release, name)
 
@@ -122,16 +126,11 @@ def test_stored_handles_timers_and_subscriptions_outlast_the_upgrade(place, tmp_
     check(old)
     restart(old, "far")
     check(old)
-    check(new)
-    restart(new, "far")
-    check(old)
-    restart(new, "near", "far")
-    assert not check(new, comes_back_as=old)
-    restart(old, "near", "far")
-    check(old)
+    if has_run_0_5:
+        restart(last := last_release.install(tmp_path / "last"), "near", "far")
+        assert not check(last, comes_back_as=last)
     restart(new, "near", "far")
     check(new)
-    command(new, "near", "cluster-version", "--raise")
     assert check(new, comes_back_as=new)
     assert check(new, comes_back_as=new)
     restart(new, "near", "far")

@@ -1,4 +1,4 @@
-"""Repeats calls and streams whose first attempt has had the checksums of release 0.4.0."""
+"""Repeats calls, streams and tasks that release 0.5 has begun under cluster version 5."""
 
 import json
 import subprocess
@@ -43,6 +43,9 @@ PROGRAM = """
         def rows(self, name):
             yield from rows(name)
 
+    def blocks():
+        return [{"bytes": bytes([number]) * 300_000} for number in (1, 2)]
+
     zray.init(sys.argv[1])
     far = {"num_cpus": 0, "resources": {"far": 0.1}}
     plain = zray.remote(Account).options(max_restarts=-1, max_task_retries=-1, **far)
@@ -55,44 +58,46 @@ PROGRAM = """
     firsts = [*map(next, streams)]
     while len([*folder.iterdir()]) < 4:
         time.sleep(0.05)
+    results = zray.remote(blocks).options(num_returns=2, **far).remote()
+    count = zray.remote(lambda *blocks: len(blocks)).options(**far)
+    assert zray.get(count.remote(*results)) == 2  # Only the far node has them, and has read them.
     print("ready", flush=True)
     assert zray.get(paid) == (1, 2)
     assert [zray.get([*each]) for each in streams] == [["end"]] * 3
+    assert zray.get(results) == blocks()
 """
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("change", ["upgrade", "rollback", "raise"])
-def test_equal_attempts_raise_no_alarm(place, tmp_path, change):
+def test_equal_attempts_raise_no_alarm_after_a_raise_and_an_upgrade(place, tmp_path):
+    first = last_release.install(tmp_path / "first", last_release.COMMIT_OF_0_4)
     old, new = last_release.install(tmp_path / "old"), Path(sys.executable).parent
-    where = {"env": place.env, "cwd": place.folder, "text": True}
+    where = {"env": place.env | {"PYTHONPATH": ""}, "cwd": place.folder, "text": True}
     (marks := tmp_path / "marks").mkdir()
 
     def command(release, name, *words):
         line = [release / "zray-node", *words, "--dir", place.folder / name]
-        env = place.env | {"PYTHONPATH": ""} if release == old else place.env
-        return subprocess.check_output(line, timeout=90, **where | {"env": env})
+        return subprocess.check_output(line, timeout=90, stderr=subprocess.PIPE, **where)
 
     def start(release, name):
         role = ("--head",) if name == "near" else ("--join", head["address"])
         options = "--resources", json.dumps({name: 1}), "--keys", "none"
         return json.loads(command(release, name, "start", *SMALL, *role, *options))
 
-    start(old, "near")
-    command(old, "near", "stop")
-    head = start(new, "near")
-    first, second = (old, new) if change == "upgrade" else (new, old)
-    start(first, "far")
-    line = [new / "python", place.program(PROGRAM), head["directory"], marks]
+    start(first, "near")
+    command(first, "near", "stop")
+    head = start(old, "near")
+    with pytest.raises(subprocess.CalledProcessError) as refused:
+        start(new, "far")
+    assert "finish the previous upgrade" in refused.value.stderr
+    start(old, "far")
+    line = [old / "python", place.program(PROGRAM), head["directory"], marks]
     place.children.append(driver := subprocess.Popen(line, stdout=subprocess.PIPE, **where))
     assert driver.stdout.readline() == "ready\n"
-    if change == "raise":
-        command(new, "near", "cluster-version", "--raise")
-        (marks / "die").touch()
-    else:
-        command(first, "far", "stop", "--force")
-        start(second, "far")
+    assert "from 5 to 6" in command(new, "near", "cluster-version", "--raise")
+    command(old, "far", "stop", "--force")
+    start(new, "far")
     driver.communicate(timeout=90)
     assert driver.returncode == 0
     place.children.remove(driver)

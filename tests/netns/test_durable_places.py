@@ -144,26 +144,23 @@ def test_an_ephemeral_node_may_use_a_shared_file_system(hosts, tmp_path):
 
 
 @pytest.mark.long
-def test_the_state_that_the_last_release_has_placed_is_found(hosts, tmp_path):
-    programs = last_release.install(tmp_path / "old")
+def test_the_state_that_release_0_4_has_placed_is_found(hosts, tmp_path):
+    programs = last_release.install(tmp_path / "old", last_release.COMMIT_OF_0_4)
     head, ann, bob = (hosts.add(name, shared=[tmp_path]) for name in ("head", "ann", "bob"))
     path = head.env["PATH"]
-    for host in (head, ann):
+    for host in (head, ann, bob):
         host.env["PATH"] = f"{programs}:{path}"
     head.start_head()
     ann.connect(head)
     bob.connect(head)
     for name in ("bank", "unmarked", "unrecorded"):
         assert count(ann, name).endswith(f"head:{HOME}/{name}\n1")
-    assert f"head:{HOME}/early. All members share" in (early := count(bob, "early"))
-    assert early.endswith("--raise`\n1")
+    assert count(bob, "early").endswith(f"head:{HOME}/early\n1")
     head.run("zray-node stop")
-    head.env["PATH"] = path
+    for host in (head, ann, bob):
+        host.env["PATH"] = path
     head.start_head()
-    assert count(ann) == "2"
-    ann.env["PATH"] = path
-    head.run("until zray-node cluster-version --raise; do sleep 0.5; done")
-    assert (count(ann), count(bob, "early")) == ("3", "2")
+    assert (count(ann), count(bob, "early")) == ("2", "2")
     assert count(bob).endswith("that absolute path\n1")
     shutil.rmtree(ann.path("unmarked"))
     assert count(ann, "unmarked").endswith("\n2")
@@ -192,30 +189,6 @@ def test_status_names_a_remedy_for_copies_that_are_all_on_ephemeral_nodes(hosts)
     start_ephemeral(spot, head)
     assert head.python(program).wait().endswith("3")
     assert "only on ephemeral" not in head.run("zray-node status")
-
-
-@pytest.mark.long
-def test_a_journal_that_the_last_release_has_put_on_an_ephemeral_node_can_leave(hosts, tmp_path):
-    programs = last_release.install(tmp_path / "old")
-    head, spot = (hosts.add(name, shared=[tmp_path]) for name in ("head", "spot"))
-    path = head.env["PATH"]
-    head.env["PATH"] = spot.env["PATH"] = f"{programs}:{path}"
-    head.start_head()
-    start_ephemeral(spot, head)
-
-    def run(code):
-        return head.python(script(COUNTER, DETACHED, code)).wait()
-
-    assert run('print(add("c", resources={"spot": 1}))') == "1"
-    head.run("zray-node stop")
-    head.env["PATH"] = path
-    head.start_head()
-    assert run('print(add("c"))').endswith("2")
-    assert "end it with zray.kill()" in head.run("zray-node status")
-    assert run('zray.kill(zray.get_actor("c")); print(add("c", survives="node"))').endswith("3")
-    spot.power_off()
-    hosts.add("new").join(head)  # A reply needs two copies.
-    assert run('print(add("c"))').endswith("4")
 
 
 @pytest.mark.long

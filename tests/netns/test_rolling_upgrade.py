@@ -69,30 +69,6 @@ EXCHANGE = """
     print(*(f"{release}:{total - (1 << 18)}" for release, total in zray.get(tasks)))
     input()  # The other driver needs this one's array.
 """
-BEFORE_RAISE = """
-    import os, subprocess, time, pytest, zray
-
-    @zray.remote(num_cpus=0, resources={"c": 1}, max_restarts=-1, max_task_retries=1)
-    class Probe:
-        def items(self): yield 1
-        def draw(self): self.drawn = zray.step(os.urandom, 8)
-        def read(self): return self.drawn
-        def poll(self): print("polling"); time.sleep(600)
-
-    zray.init()
-    plain, journaled = Probe.remote(), Probe.options(recovery="replay").remote()
-    assert zray.get(next(plain.items.remote())) == 1
-    with pytest.raises(zray.errors.OptionError, match="--raise"):
-        zray.get(next(plain.items.options(any_attempt=False).remote()))
-    _none, drawn = zray.get([journaled.draw.remote(), journaled.read.remote()])
-    zray.kill(journaled, no_restart=False)
-    assert zray.get(journaled.read.remote()) == drawn  # A step needs no raise.
-    zray.kill(journaled)
-    job = zray.get_runtime_context().get_job_id()
-    assert "--raise" in subprocess.getoutput(f"zray-node cancel {job}")
-    plain.poll.remote()
-    input()
-"""
 READ_MARK = f"""
     import zray, zray.util.kv
     zray.init()
@@ -162,18 +138,16 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
     def replace(host, release, *, by_signal=False):
         """The command of one release drains the node of the other. systemd sends SIGTERM."""
         installed.on(host, release)
-        output = ""
         if by_signal:
             pid = json.loads(host.path(f"{NODE_DIRECTORY}/node.json").read_text())["pid"]
             host.run("kill", str(pid))
         else:
-            output = host.run("zray-node", "drain", "self", "--timeout", "40", *DIR, timeout_s=120)
+            host.run("zray-node", "drain", "self", "--timeout", "40", *DIR, timeout_s=120)
         wait_until(lambda: not host.daemons(), 60)
         assert host.node_log().rpartition("has ended: ")[2].splitlines()[0] == "drained"
         assert ("cluster-version --raise" in start(host).wait()) == (release == new)
         wait_until(lambda: is_healthy(host), 60)
         await_purchases()
-        return output
 
     def marks():
         journals = (
@@ -210,12 +184,6 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
     replace(b, old)
     assert releases_in_status(c) == (dict.fromkeys("abc", old), current)
     replace(c, new)
-    if not is_next:
-        probe = installed.on(shop, new).python(BEFORE_RAISE)
-        probe.expect("polling", 60)
-        assert "Probe.poll()" in replace(c, new).partition("--raise`, so it may interrupt")[2]
-        probe.send()
-        probe.wait()
     replace(b, new)
     replace(a, new, by_signal=True)
     assert marks() == (False, False, False)

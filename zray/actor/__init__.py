@@ -38,7 +38,7 @@ from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import ActorOptions, MethodOptions, holds_devices
-from zray.protocol import knobs, version
+from zray.protocol import knobs
 from zray.protocol.limits import OPTION_BYTES_MAX as OPTION_BYTES_MAX  # A released name.
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.specs import JOURNALED, ActorSpec, Lifecycle, MethodSpec, RestartSpec
@@ -340,7 +340,7 @@ class ActorClass(CalledWithOptions):
         pending = {ref.id for ref in refs_in(*args, **kwargs) if not ref.done()}
         runtime = global_state.runtime()
         fields: list[Any] = [self, args, kwargs, runtime.connection.node, pending]
-        if runtime.job.captured_group and version.in_use() >= 6:
+        if runtime.job.captured_group:
             fields.append(runtime.job.captured_group)
         is_durable = self._options.durable is True
         return call_in_cluster("create_detached", _create, *fields, lasting=is_durable)

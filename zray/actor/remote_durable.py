@@ -34,7 +34,7 @@ from zray.journal.durable_placement import (
 )
 from zray.options.placement import group_strategy
 from zray.options.table import ActorOptions, TaskOptions
-from zray.protocol import detached_jobs, messages, version
+from zray.protocol import detached_jobs, messages
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.labels import parse_selector
 from zray.protocol.packing import packb
@@ -134,15 +134,13 @@ def _announce(
     note = "" if recorded in (None, site) else f", because the earlier {recorded} is gone"
     if not has_state and (places := " or ".join(sorted(map(str, namesakes - {site})))):
         note += f". If your state is in {places}, give durable= that absolute path"
-    if version.in_use() < 6 and not os.path.isabs(os.path.expanduser(name)):
-        note += ". All members share that directory until `zray-node cluster-version --raise`"
     _log.warning("zray: durable=%r %s in %s%s", name, action, site, note)
 
 
 def _member_of(name: str) -> str:
     """Return the member that a directory belongs to, or "" if its path is the same for all."""
     is_relative = not os.path.isabs(os.path.expanduser(name))
-    return global_state.runtime().job.member if is_relative and version.in_use() >= 6 else ""
+    return global_state.runtime().job.member if is_relative else ""
 
 
 def is_member_directory(name: str) -> bool:
@@ -187,10 +185,9 @@ def lasting_site(options: ActorOptions, name: str, here: Site) -> tuple[bytes, S
     """Return the place for a new state, for a task that runs on an ephemeral node."""
     node, site = global_state.runtime().connection.node.hex(), here
     if not _lasts(here):
-        if version.in_use() >= 6:
-            nodes = _nodes_by_preference()
-            suitable = [each for each, row in nodes.items() if _may_host(row, options)]
-            node, site = _create_for(options, name, suitable, prepare_here)
+        nodes = _nodes_by_preference()
+        suitable = [each for each, row in nodes.items() if _may_host(row, options)]
+        node, site = _create_for(options, name, suitable, prepare_here)
         check_lasts(name, site, has_state=False)
     return bytes.fromhex(node), site
 
@@ -288,7 +285,7 @@ def record_site(
     request, member = global_state.runtime().rpc.request, _member_of(name)
     entry = [_ACTORS_NAMESPACE, _actor_key(name, spec, member), durable_site.pack_site(site), True]
     request(messages.Kv("put", entry))
-    if version.in_use() < 6 or os.path.isabs(os.path.expanduser(name)):
+    if os.path.isabs(os.path.expanduser(name)):
         return
     prefix = _actor_key(site.token, spec, "")
     users = request(messages.Kv("keys", [_USERS_NAMESPACE, prefix]))

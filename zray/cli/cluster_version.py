@@ -9,36 +9,27 @@ from zray.launch.admin_client import AdminClient
 from zray.protocol import messages
 from zray.protocol.version import own_release
 
-_AFTER_RAISE = (
-    "drains and stops that let running calls finish",
-    "handles, timers and subscriptions that follow a revived or resumed actor",
-    "the timers of a key's __zray_start__ after a move or a crash",
-    "the stricter checks of repeated calls, retried tasks and retried streams",
-    "the detection of journals from an old disk snapshot",
-    "a separate relative durable= directory for each member",
-    "links between remote drivers, and `cancel` of a job that is not detached",
-    "warnings of deadlocks and of other package versions",
-    "fair shares of other nodes, and resources that another node keeps for a restart",
-    "the flow control of printed lines and slow callers, and the cheaper commits of keys",
-)
-
 
 def unfinished_upgrade(current: int) -> str:
-    """Return what a cluster version lacks of this release, or ""."""
+    """Return a reminder if a cluster version is older than this release, or ""."""
     if not 0 < current < own_release().newest:
         return ""
-    heading = "these features begin only after `zray-node cluster-version --raise`:"
-    return "\n  ".join((heading, *_AFTER_RAISE))
+    return "a rollback is possible until `zray-node cluster-version --raise` ends the upgrade"
 
 
 def cluster_version(directory: str, *, should_raise: bool, as_json: bool) -> None:
-    """Optionally raise the version to the newest one of any member or of this command."""
+    """Optionally raise the version to the newest one of any member or of this command.
+
+    If this release cannot use the version, the raise only ends the previous upgrade.
+    """
     with AdminClient(directory) as client:
         report = client.request(messages.ClusterVersion(0))
         before = report["cluster_version"]
         if should_raise:
             protocols = [each["protocol"] for each in report["members"]]
-            report = client.request(messages.ClusterVersion(max(own_release().newest, *protocols)))
+            own = own_release()
+            wanted = own.oldest if 0 < before < own.oldest else own.newest
+            report = client.request(messages.ClusterVersion(max(wanted, *protocols)))
     if as_json:
         print(json.dumps(report))
         return

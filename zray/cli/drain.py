@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 import time
 from typing import Any
 
 from zray import errors
 from zray.cli.journal_copies import wait_after_drain
 from zray.launch.admin_client import AdminClient
-from zray.protocol.messages import Quiesce
 
 _POLL_S = 0.1
 _NAME_CALLS_S = 2.0
@@ -44,7 +42,6 @@ def drain(directory: str, target: str, *, timeout_s: float, force: bool, as_json
         rows = client.query("nodes")
         node = _find(rows, target, directory)
         status = client.query("cluster_status")["status_of"].get(node)
-        warn_of_interruptions(client, node)
         client.drain(bytes.fromhex(node), timeout_s, force=force)
         blockers = _follow(client, node, timeout_s, quiet=as_json)
     copies, actors = "unchanged", list[str]()
@@ -63,16 +60,6 @@ def drain(directory: str, target: str, *, timeout_s: float, force: bool, as_json
     else:
         print(f"node {node} stays: {'; '.join(blockers) or 'it did not say why'}")
     return 0 if blockers is None and (force or copies != "timeout") else 1
-
-
-def warn_of_interruptions(client: AdminClient, node: str) -> None:
-    """Name a node's running calls if the cluster version lets no planned stop wait for them."""
-    if 0 < client.cluster_version < Quiesce.since and (calls := _running_calls(client, node)):
-        print(
-            "zray-node: a drain or a stop waits for running calls only after `zray-node"
-            f" cluster-version --raise`, so it may interrupt {calls}",
-            file=sys.stderr,
-        )
 
 
 def _running_calls(client: AdminClient, node: str) -> str:
@@ -106,7 +93,7 @@ def _follow(client: AdminClient, node: str, timeout_s: float, *, quiet: bool) ->
     deadline = time.monotonic() + timeout_s + _GRACE_S
     name_at = time.monotonic() + _NAME_CALLS_S
     while time.monotonic() < deadline:
-        if time.monotonic() > name_at and not quiet and client.cluster_version >= Quiesce.since:
+        if time.monotonic() > name_at and not quiet:
             name_at = math.inf
             if calls := _running_calls(client, node):
                 print(

@@ -28,7 +28,6 @@ from zray.host.paths import to_portable
 from zray.jobs import driver_env
 from zray.launch import config, discovery, node_address
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
-from zray.protocol.ids import node_of
 from zray.protocol.limits import SHUTDOWN_GRACE_S
 from zray.protocol.runtime_env import PRELOAD, PRELOAD_PATH
 from zray.protocol.units import MEMORY, STORE
@@ -393,12 +392,10 @@ def _stop_node(path: str, stopping: Sequence[str], *, force: bool) -> tuple[dict
 
 
 def _request_stop(path: str) -> None:
-    from zray.cli.drain import warn_of_interruptions
     from zray.launch.admin_client import AdminClient
 
     try:
         with AdminClient(path) as client:
-            warn_of_interruptions(client, node_of(client.process_id).hex())
             client.stop("zray-node stop")
     except errors.NodeStartError:
         if node_directory.running_pid(path) is None:

@@ -16,7 +16,7 @@ from zray.client.lineage_reporter import LineageReporter
 from zray.client.resolver import Resolver
 from zray.client.slab import Slab
 from zray.interrupts.locks import interrupt_safe
-from zray.protocol import addresses, messages, outcome, version
+from zray.protocol import addresses, messages, outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.deadlines import Deadline, slack_of
@@ -51,8 +51,6 @@ def _with_address(spec: ActorSpec, actor: bytes) -> ActorSpec:
         return spec
     if not spec.detached:
         return structs.replace(spec, ends_with_id=True)
-    if version.in_use() < addresses.SINCE:
-        return spec
     return structs.replace(spec, address=addresses.Address.first(spec.namespace, spec.name, actor))
 
 

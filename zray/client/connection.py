@@ -131,8 +131,6 @@ class Connection:
     def _on_version_changed(self, message: messages.VersionChanged) -> None:
         """Follow a raise. It may have overtaken the registration of an older driver."""
         version.use(message.version)
-        with self.lock:
-            self.session.references.on_version_raised()
         if reason := version.own_release().refusal(message.version):
             self.node_lost(reason)
 

@@ -19,9 +19,8 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from zray import errors
 from zray.client.name_lookup import find_replica
-from zray.compat import legacy_lookups
 from zray.net.retry import start_thread
-from zray.protocol import addresses, knobs, messages, outcome, version
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.addresses import INFERRED, Address
 from zray.protocol.codec import convert
 from zray.protocol.end_reasons import ANY_END, LOSS
@@ -231,8 +230,6 @@ class Resolver:
     def _request(self, address: Address, holders: contextlib.ExitStack | None) -> Resolution:
         rpc = self._client.rpc
         holder = None if holders is None else holders.enter_context(self._reply_holder())
-        if version.in_use() < addresses.SINCE:
-            return legacy_lookups.resolve(rpc.request, address, holder)
         reply: Resolution = convert(rpc.request(messages.Resolve(address, holder)), Resolution)
         return reply
 

@@ -26,7 +26,7 @@ from zray.host.node_directory import read_report
 from zray.jobs.driver_env import driver_variables, unpacked_paths
 from zray.jobs.table import CHUNK_BYTES, JobTable
 from zray.net.poller import is_readable
-from zray.protocol import knobs, version
+from zray.protocol import knobs
 from zray.protocol.detached_jobs import (
     CONTEXT_VARIABLE,
     FILES_DIRECTORY,
@@ -59,7 +59,7 @@ class JobSupervisor:
         if stored is None:  # Without retries: the submitter waits, and must hear of a full disk.
             table = JobTable(self._runtime.rpc.request)
             table.put_spec(spec)
-            if (member := self._runtime.job.member) and version.in_use() >= 6:
+            if member := self._runtime.job.member:
                 table.put_member(spec.job_id, member)
             table.set_retries(spec, spec.retries)
             table.put(self._job)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.host.packages import Package, installed, major_of
 from zray.host.paths import from_portable, import_paths
-from zray.protocol import messages, version
+from zray.protocol import messages
 from zray.protocol.runtime_env import INSTALLERS, PY_EXECUTABLE
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ _warned: set[str] = set()
 def warn_of_other_versions(runtime: CoreWorker, job_env: Mapping[str, Any]) -> None:
     """Log one warning for all such packages. A process hears of each package only once."""
     welcome = runtime.connection.welcome
-    if not welcome["in_cluster"] or welcome["role"] == "gateway" or version.in_use() < 6:
+    if not welcome["in_cluster"] or welcome["role"] == "gateway":
         return
     variables = job_env.get("env_vars") or ()
     if job_env.keys() & {*INSTALLERS, PY_EXECUTABLE, "py_modules"} or "PYTHONPATH" in variables:

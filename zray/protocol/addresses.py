@@ -9,9 +9,6 @@ from typing import Final, Literal, NamedTuple
 
 from .ids import ActorId
 
-SINCE = 6
-"""The first cluster version in which specs and handles have addresses."""
-
 DURABLE: Final = "durable"
 """The actors that open one durable state. The token is that of its directory, if it has one."""
 REVIVABLE: Final = "revivable"

@@ -214,11 +214,6 @@ class CrashedCalls(Row):
     calls: list[tuple[ProcessId, Count]]
 
 
-UNREACHABLE = "UNREACHABLE"
-"""A node's reply to WATCH_ACTOR if the cluster version allows no link to the actor's owner node.
-The actor may be alive, and calls fail with the row's cause until its next state arrives."""
-
-
 class ActorStatus(Row):
     """The state and the location of an actor.
 

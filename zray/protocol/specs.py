@@ -25,7 +25,6 @@ from .ids import PROCESS_ID_BYTES
 from .labels import parse_selector
 from .limits import BUNDLES_MAX, UPGRADE_DRAIN_S
 from .runtime_env import ScriptModules
-from .version import in_use
 
 BRIDGES_NAMESPACE = "zray-bridges"
 """The namespace of the served objects that subscribe to topics for a gateway."""
@@ -37,13 +36,11 @@ _ESCAPED = "hex:"
 JOURNALED = ("replay", "state")
 """The values of `recovery` with which an actor keeps a journal."""
 OLD_CHECKSUMS, ANY_ATTEMPT, FINGERPRINTS = False, True, 2
-"""The values of TaskSpec.comparison. Release 0.4 reads that field as the flag `any_attempt`."""
-_FINGERPRINTS_VERSION = 6
+"""The kinds of checksums, and the values of TaskSpec.comparison.
 
-
-def checksums_in_use() -> int:
-    """Return the kind of checksum that all nodes of the cluster can compute."""
-    return FINGERPRINTS if in_use() >= _FINGERPRINTS_VERSION else OLD_CHECKSUMS
+A task that was submitted under cluster version 5 has OLD_CHECKSUMS. A worker computes no checksum
+for such a task, so its attempts are not compared.
+"""
 
 
 class TaskSpec(NamedTuple):

@@ -20,13 +20,6 @@ HANDSHAKE_VERSION = 5
 """The first protocol whose handshake has a range of versions. Every later LINK_HELLO starts with
 this number too. The earlier protocols work only with themselves."""
 
-DRIVER_LINKS_VERSION = 6
-VERSION_TOO_LOW = (
-    "another remote driver owns it, and remote drivers reach each other only from cluster version"
-    f" {DRIVER_LINKS_VERSION}: finish the upgrade with `zray-node cluster-version --raise`"
-)
-"""The reason why an actor or an object is out of reach. Membership.needs_raise() decides that."""
-
 _EARLIER = {1: "0.1.0", 2: "0.1.0", 3: "0.2.0", 4: "0.3.0"}
 """The names of those earlier releases, by protocol version."""
 

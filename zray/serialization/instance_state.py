@@ -31,7 +31,6 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from zray.errors import SerializationError
-from zray.protocol import version
 
 from . import (
     aliasing,
@@ -240,7 +239,7 @@ class StateCodec:
         pickler.dump(content)
         body = file.getvalue()
         may_share = pickler.array_type in pickler.kinds and _BYTEARRAY.search(body)
-        if may_share and not bytearrays and version.in_use() >= 6:
+        if may_share and not bytearrays:
             # pickle has no hook for a bytearray, so only a second pass can refer to one.
             viewed = table.viewed_bytearrays()
             if shared := viewed and viewed & pickler.memo.copy().keys():

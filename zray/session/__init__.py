@@ -15,7 +15,6 @@ clocks, start no threads and never pickle; zray/client is their I/O layer.
     actor_submitter.py      ordered delivery of actor calls across restarts
     route_fields.py         the properties of an actor that its handles carry
     routes.py               the location and the pending calls of one actor
-    unreachable_actors.py   calls to actors that the cluster version puts out of reach
     watches.py              the pending results of zray.watch()
     generators.py           the consumer's side of generator tasks, with backpressure
     wait_set.py             a set of objects that a caller waits for

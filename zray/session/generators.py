@@ -59,7 +59,7 @@ class Streams:
         stream = self.open.get(item.number)
         if stream is None or stream.is_broken:
             return False
-        # An actor's attempt has no checksums if it has begun under cluster version 5.
+        # An attempt may have no checksums if the stream has begun under cluster version 5.
         is_next = item.index == stream.arrived and item.after != 0
         return (is_end or is_next) and stream.checksum not in (0, item.before)
 

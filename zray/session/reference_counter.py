@@ -54,7 +54,6 @@ from zray.protocol.ids import (
 )
 from zray.protocol.limits import PIGGYBACK_BYTES_MAX, PIGGYBACK_FIRST_REFS_MAX
 from zray.protocol.purposes import Purpose
-from zray.protocol.version import VERSION_TOO_LOW
 
 from .eager_results import EagerResults
 from .outbox import Outbox
@@ -597,13 +596,6 @@ class ReferenceCounter:
         if outcome_bytes[0] != outcome.REMOTE or self.locating.get(key) == Purpose.PLACE:
             self.locating.pop(key, None)  # Otherwise a reply with the value will follow.
             self._tickets.pop(key, None)
-
-    def on_version_raised(self) -> None:
-        """Let the next read ask the node again for each object that was out of reach."""
-        reason = VERSION_TOO_LOW.encode()
-        for key, result in self.results.copy().items():
-            if isinstance(key, bytes) and result[0] == outcome.ERROR and reason in result:
-                self.results[key] = outcome.REMOTE_OUTCOME
 
     # -- Diagnostics -----------------------------------------------------------------------------
 

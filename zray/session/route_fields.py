@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from zray.protocol import addresses, version
 from zray.protocol.specs import HandleSpec
 
 NO_ADDRESS = ()
@@ -34,11 +33,9 @@ class RouteFields(NamedTuple):
             address=NO_ADDRESS if spec.ends_with_id else spec.address,
         )
 
-    def row(self, actor: bytes) -> tuple[Any, ...]:
-        """Return the fields for a handle with this id, without the unset ones at the end."""
-        # Another id than the token proves a raise, of which this process may not have heard yet.
-        is_revived = self.address and actor.hex() not in self.address
-        if self.address is not None and (is_revived or version.in_use() >= addresses.SINCE):
+    def row(self) -> tuple[Any, ...]:
+        """Return the fields for a handle, without the unset ones at the end."""
+        if self.address is not None:
             return self[:]
         count = 4 if self.durable else 5 if self.served_name else 6 if self.name else 3
         return self[:count]

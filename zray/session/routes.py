@@ -250,7 +250,7 @@ class ActorRoute:
             address = (*self.address,)
         served_name, name = (self.name, None) if follows else (None, self.name)
         flags = self.data_only, self.is_journaled, self.has_order
-        return RouteFields(*flags, self.durable, served_name, name, address).row(self.actor)
+        return RouteFields(*flags, self.durable, served_name, name, address).row()
 
     @property
     def follows_name(self) -> bool:

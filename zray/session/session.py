@@ -37,7 +37,6 @@ from .outbox import Outbox
 from .reference_counter import ReferenceCounter, RefKey
 from .routes import DEAD, ActorRoute
 from .task_submitter import TaskSubmitter
-from .unreachable_actors import UnreachableActors
 from .wait_set import WaitSet
 from .watches import Watches
 
@@ -63,7 +62,6 @@ class Session:
         self.tasks = TaskSubmitter(node, self.results, self.references, self.outbox)
         self.actors = ActorSubmitter(self.references, self.outbox)
         self.watches = Watches(self.references, self.actors)
-        self.unreachable = UnreachableActors(self.actors, self.outbox)
         self.streams = Streams(self.references, self.outbox)
         self.resolver = resolver = DependencyResolver(self.references, self.tasks, self.actors)
         self.callbacks: dict[RefKey, list[Callable[[], None]]] = {}
@@ -155,8 +153,6 @@ class Session:
             self.tasks.close_ready()
         if self.actors.dirty:
             self.actors.flush()
-        if self.unreachable:
-            self.unreachable.ask_again()
         if self.references.shared_pending:
             if is_external_process(self.process):  # A driver's job ends with its node.
                 self.references.shared_pending.clear()
@@ -168,7 +164,7 @@ class Session:
     @property
     def has_unsent(self) -> bool:
         """Whether incoming messages have left something for flush() to send."""
-        return any(self.follow_ups) or bool(self.unreachable and self.unreachable.due())
+        return any(self.follow_ups)
 
     def after_arrival(self, *, more_follow: bool = False) -> None:
         """Notify the waiters of the outcomes that have just arrived.
@@ -452,8 +448,6 @@ class Session:
 
     def _on_actor_state(self, message: messages.ActorState) -> None:
         for status in message.states:
-            if self.unreachable.on_status(status):
-                continue
             actor, cause = status.actor, status.cause
             if status.crash is not None:
                 self._on_calls_crashed(status, status.crash)

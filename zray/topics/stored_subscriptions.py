@@ -20,7 +20,6 @@ from zray.actor.handle import ActorMethod
 from zray.client import global_state
 from zray.groups.fan_out import Table, unmetered
 from zray.journal.journal_reader import SubscriptionChange
-from zray.protocol import addresses, version
 from zray.protocol.journal_records import SUBSCRIPTION_CHANGES, change_queue_prefix
 from zray.protocol.messages import TOPICS_NAMESPACE
 from zray.protocol.method_names import STORE_SUBSCRIPTIONS
@@ -118,7 +117,7 @@ def register(runtime: CoreWorker, stored: SubscriptionSet, spec: ActorSpec) -> N
         if each.row is not None and each.method in spec.methods and not index.keys(stem):
             row = Row(*unpackb(each.row))
             (actor, *_earlier_fields), *options = row.method
-            route_fields = actor, spec.max_pending_calls, *fields.row(actor)
+            route_fields = actor, spec.max_pending_calls, *fields.row()
             value = packb(row._replace(method=[route_fields, *options]))
             index.put(stem + digest(value) + RESTORED, value)
     if stored:
@@ -152,7 +151,7 @@ def storing(method: ActorMethod, change: SubscriptionChange) -> Generator[None]:
     """Have a method's actor store the change that the block makes to the index."""
     runtime, route = method._runtime, method._route
     has_address = route.address is not None and not route.is_inferred and route.state != DEAD
-    if not has_address or version.in_use() < addresses.SINCE:
+    if not has_address:
         yield
         return
     ChangeQueue(runtime, route.identity).append(change)

@@ -154,10 +154,7 @@ def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 def _new_task_function() -> Callable[..., Any]:
     """Return the remote function of one executor. Each worker's copy of it has the globals."""
 
-    # This function travels by value, so that a worker of release 0.4 can run it too.
     def call(_token: str, kept: WorkerGlobals, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if not hasattr(kept, "calling"):
-            return _call(function, *args, **kwargs)
         is_chunk = type(function) is partial and function.func is _call_each
         with kept.calling(function.args[0] if is_chunk else function, (args, kwargs)) as own:
             if is_chunk:

@@ -39,7 +39,6 @@ from zray.protocol import outcome
 from zray.protocol.ids import OBJECT_ID_BYTES, ObjectId
 from zray.protocol.method_names import MethodField, name_of
 from zray.protocol.packing import packb
-from zray.protocol.specs import FINGERPRINTS, checksums_in_use
 from zray.refs import ObjectRef, restore
 from zray.serialization import blob
 from zray.serialization.content_hash import ContentHasher
@@ -313,9 +312,8 @@ class InteractionLog:
 
     def _repeat_fingerprint(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Hash the arguments of a call as its first run has done, which runs reducers too."""
-        if checksums_in_use() == FINGERPRINTS:
-            encoded, hasher = _encoded_in(args, kwargs), ContentHasher(lambda _handle: None)
-            self._inside(partial(hasher.hash, (args, kwargs) if encoded is None else encoded.plain))
+        encoded, hasher = _encoded_in(args, kwargs), ContentHasher(lambda _handle: None)
+        self._inside(partial(hasher.hash, (args, kwargs) if encoded is None else encoded.plain))
 
     def _record(self, label: str, result: Any) -> None:
         if not self._pins.is_replaying:

@@ -9,12 +9,10 @@ import pytest
 
 from zray.actors.methods import background_errors
 from zray.actors.provisional_reports import ProvisionalReports
-from zray.protocol import version
 
 
 @pytest.fixture
-def provisional(monkeypatch):
-    monkeypatch.setattr(version, "in_use", lambda: 6)
+def provisional():
     reports = ProvisionalReports(runtime := MagicMock())
     runtime.sender.flush = reports.retract_invalid
     return reports

@@ -35,7 +35,6 @@ class World(dict[bytes, Any]):
         cluster = Mock(members=self, node=Mock(sender=post, processes=Processes()))
         cluster.successors.owner_node_of = self._home
         cluster.membership.may_be_new_driver.return_value = False
-        cluster.remote_actors.link_to_owner.return_value = None
         cluster.node.actor_manager.watch = lambda *watch: self.here.append(watch)
         self.watchers = ActorSubscriptions(cluster)
 
