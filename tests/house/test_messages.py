@@ -14,6 +14,8 @@ from zray.protocol.codec import kind_of, kinds_of, name_of
 LOCAL = kinds_of(messages.LocalMessage)
 PEER = kinds_of(peer_messages.PeerMessage)
 ROLES = {"client", "driver", "worker", "node", "process", "zygote", "node or lease holder"}
+OF_LAST_RELEASE = (messages.HasDurableState, messages.MayRevive)
+"""Only a process of the last release sends these, until it has learned the cluster version."""
 
 
 def test_no_two_messages_share_a_kind_or_a_name():
@@ -62,7 +64,7 @@ def test_every_message_is_used_by_its_sender_and_its_receiver():
     problems = [
         f"{row.__name__}: no code of the {role} ({', '.join(sorted(folders[role]))}/) names it"
         for row in LOCAL
-        for role in {row.sender, row.receiver}
+        for role in {row.receiver if row in OF_LAST_RELEASE else row.sender, row.receiver}
         if not any(row.__name__ in mentions[folder] for folder in folders[role])
     ]
     assert not problems, report(problems)

@@ -78,7 +78,7 @@ def test_equal_attempts_raise_no_alarm_after_a_raise_and_an_upgrade(place, tmp_p
 
     def command(release, name, *words):
         line = [release / "zray-node", *words, "--dir", place.folder / name]
-        return subprocess.check_output(line, timeout=90, stderr=subprocess.PIPE, **where)
+        return subprocess.check_output(line, timeout=90, **where)
 
     def start(release, name):
         role = ("--head",) if name == "near" else ("--join", head["address"])
@@ -90,7 +90,7 @@ def test_equal_attempts_raise_no_alarm_after_a_raise_and_an_upgrade(place, tmp_p
     head = start(old, "near")
     with pytest.raises(subprocess.CalledProcessError) as refused:
         start(new, "far")
-    assert "finish the previous upgrade" in refused.value.stderr
+    assert "finish the previous upgrade" in refused.value.stdout
     start(old, "far")
     line = [old / "python", place.program(PROGRAM), head["directory"], marks]
     place.children.append(driver := subprocess.Popen(line, stdout=subprocess.PIPE, **where))

@@ -47,8 +47,8 @@ MONTHS = (
     Fault(
         "months: in a planned stop, a move does not wait for running calls",
         "brokers/actor_manager/planned_stops.py",
-        "may_wait = timeout_s > 0 and",
-        "may_wait = False and",
+        "if not (timeout_s > 0 and",
+        "if not (False and",
         _STOPS + "test_a_running_call_finishes_and_the_queued_ones_move",
     ),
     Fault(
