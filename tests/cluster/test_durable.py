@@ -237,7 +237,10 @@ def test_a_directory_of_format_2_opens(node, tmp_path):
     assert get(carts[17].add.remote("milk")) == [17, "tea", "milk"]
     assert get(carts["large"].add.remote(1)) == ["large", "x" * 300_000, 1]
     carts.close(), zray.kill(payer), zray.kill(payee)
-    if sys.version_info[:2] == (3, 11):  # A fingerprint covers bytecode.
-        unreplayed = durable_writer.create(tmp_path, "unreplayed", "replay")
+    unreplayed = durable_writer.create(tmp_path, "unreplayed", "replay")
+    if sys.version_info[:2] == (3, 11):
         assert get(unreplayed.read.remote()) == ([3, 3, 0, 0], [20_000, 40_000])
-        zray.kill(unreplayed)
+    else:  # A fingerprint covers bytecode.
+        with pytest.raises(zray.errors.ReplayError):
+            get(unreplayed.read.remote())
+    zray.kill(unreplayed)

@@ -4,7 +4,6 @@ hook_timers.tar.xz has the directory that PROGRAM has left, with the first forma
 mark those keys. Never write it again.
 """
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -48,7 +47,6 @@ def test_only_a_key_with_a_pending_timer_starts_after_a_resume(place):
 
 
 @pytest.mark.mandatory
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the fixture has bytecode of 3.11")
 def test_the_stored_fixture_goes_on(place):
     place.unpack(Path(__file__).with_name("hook_timers.tar.xz"))
     assert place.drive(PROGRAM, str(place.folder)).split() == ["live"]

@@ -1,7 +1,6 @@
 """Tests `zray-node replay`, which shows and replays an actor's journal."""
 
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -9,6 +8,7 @@ import pytest
 import zray
 from tests import probes
 from tests.cluster.nodes import COMMAND
+from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL_OF_0_1, with_code_of_0_1
 
 CLASS = """
 class Counter:
@@ -70,9 +70,12 @@ def test_an_unknown_actor_name_is_reported(node):
 
 
 @pytest.mark.mandatory
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the fixture contains Python 3.11 bytecode")
+@with_code_of_0_1
 def test_a_journal_of_this_format_can_be_replayed_by_later_releases():
     found = replay(Path(__file__).with_name("format_1.journal"))
+    if PYTHON != FIRST_PYTHON:
+        assert REFUSAL_OF_0_1 in " ".join(found.stderr.split())
+        return
     assert found.returncode == 0, found.stderr
     assert found.stdout.splitlines()[-1] == "the state after that: total=20"
 

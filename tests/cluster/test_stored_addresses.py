@@ -3,7 +3,6 @@
 stored_addresses.tar.xz has the directory that PROGRAM has left. Never write it again.
 """
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -37,7 +36,6 @@ print(zray.get(sink.read.remote()))
 
 @pytest.mark.slow
 @pytest.mark.mandatory
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the fixture has bytecode of 3.11")
 def test_the_stored_fixture_goes_on(place):
     place.unpack(Path(__file__).with_name("stored_addresses.tar.xz"))
     assert place.drive(PROGRAM, str(place.folder), "read").split() == ["read"]

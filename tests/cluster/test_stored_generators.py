@@ -5,11 +5,12 @@ stored_generators.tar.xz has the directories that PROGRAM has left: "shared" wit
 """
 
 import json
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
+
+from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL
 
 PROGRAM = """
 import json, os, sys
@@ -57,8 +58,11 @@ def test_each_walker_continues_its_gaussian_numbers(place, kind):
 
 
 @pytest.mark.mandatory
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the fixture has bytecode of 3.11")
 @pytest.mark.parametrize(("kind", "drawn"), [("keys", range(6)), ("shared", [0, 2, 4, 5, 6, 7])])
-def test_the_stored_fixture_goes_on(place, kind, drawn):
+def test_the_stored_fixture_goes_on_or_names_its_python(place, kind, drawn):
     place.unpack(Path(__file__).with_name("stored_generators.tar.xz"))
-    assert walk(place, kind) == normals(drawn)
+    if kind == "keys" or PYTHON == FIRST_PYTHON:
+        assert walk(place, kind) == normals(drawn)
+    else:  # Only the stored class may replay the logged calls.
+        driver = place.launch(PROGRAM, kind, str(place.folder))
+        assert REFUSAL in driver.communicate(timeout=90)[1]

@@ -3,7 +3,6 @@
 stored_rows.tar.xz has the directory that the first run of PROGRAM has left. Never write it again.
 """
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -44,7 +43,6 @@ def test_a_later_run_has_all_rows(place):
 
 
 @pytest.mark.mandatory
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the fixture has bytecode of 3.11")
 def test_the_stored_fixture_has_all_rows(place):
     place.unpack(Path(__file__).with_name("stored_rows.tar.xz"))
     place.drive(PROGRAM, "second")

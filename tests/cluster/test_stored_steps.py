@@ -3,10 +3,11 @@
 stored_steps.tar.xz has the directory that the first run of PROGRAM has left. Never write it again.
 """
 
-import sys
 from pathlib import Path
 
 import pytest
+
+from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL
 
 PROGRAM = """
 import dataclasses, os, sys, time, zray
@@ -79,7 +80,9 @@ def test_an_edited_program_finishes_the_methods_of_its_last_run(place):
 
 
 @pytest.mark.mandatory
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the fixture has bytecode of 3.11")
-def test_the_stored_fixture_goes_on(place):
+def test_the_stored_fixture_goes_on_or_names_its_python(place):
     place.unpack(Path(__file__).with_name("stored_steps.tar.xz"))
-    place.drive(PROGRAM, "second")
+    if PYTHON == FIRST_PYTHON:
+        place.drive(PROGRAM, "second")
+    else:
+        assert REFUSAL in place.launch(PROGRAM, "second").communicate(timeout=90)[1]

@@ -1,7 +1,5 @@
 """Tests the links between remote drivers, with a key for each. tests/sim has the faults."""
 
-import json
-import subprocess
 from contextlib import closing
 
 import numpy as np
@@ -9,7 +7,6 @@ import psutil
 import pytest
 
 import zray
-from tests import last_release
 from tests.cluster.nodes import line_of
 from tests.cluster.serving import NAMESPACE, Program
 from tests.multinode.commands import printed

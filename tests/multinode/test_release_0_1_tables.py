@@ -4,13 +4,13 @@ release_0_1_tables_writer.py wrote the fixture with that release. Never write it
 """
 
 import pickle
-import sys
 import tarfile
 from pathlib import Path
 
 import pytest
 
 import zray
+from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL_OF_0_1, with_code_of_0_1
 from tests.waiting import wait_until
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
@@ -42,15 +42,20 @@ def test_a_backup_restores_its_values_jobs_and_placement_groups(restored):
     assert zray.util.list_named_actors() == []
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the fixture contains Python 3.11 bytecode")
+@with_code_of_0_1
 def test_stored_pickles_find_the_modules_that_they_name(restored):
     def load(name):
         return pickle.loads(kv.get(name, namespace="pickles"))
 
-    assert zray.get(load("function").remote(4), timeout=30) == 16
-    assert zray.get(load("actor class").remote().add.remote(2), timeout=30) == 2
+    if PYTHON == FIRST_PYTHON:
+        assert zray.get(load("function").remote(4), timeout=30) == 16
+        assert zray.get(load("actor class").remote().add.remote(2), timeout=30) == 2
+        assert load("instance").x == 3
+    else:
+        for name in ("function", "actor class", "instance"):
+            with pytest.raises(zray.errors.SerializationError, match=REFUSAL_OF_0_1):
+                load(name)
     assert load("array").tolist() == [[0, 3], [1, 4], [2, 5]]
-    assert load("instance").x == 3
     assert load("placement group").bundle_specs == [{"CPU": 1}]
     assert load("strategy").soft is True
     assert isinstance(load("task error"), KeyError)

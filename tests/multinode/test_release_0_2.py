@@ -1,28 +1,23 @@
 """Everything that release 0.2 has stored opens whole.
 
 release_0_2_writer.py wrote the fixture with that release. Never write it with a later one.
-The writers of releases 0.3 and 0.4 have stored the data of the same program with those releases.
+The writers of releases 0.3 to 0.5 have stored the data of the same program with those releases.
 """
 
 import json
-import sys
 import tarfile
 from pathlib import Path
 
 import pytest
 
 import zray
+from tests.cluster.stored_data import PYTHON, written_by
 from tests.multinode.release_0_3_writer import KEYS
 from tests.waiting import wait_until
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 
-pytestmark = [
-    pytest.mark.skipif(
-        sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
-    ),
-    pytest.mark.mandatory,
-]
+pytestmark = pytest.mark.mandatory
 
 HERE = Path(__file__).parent
 PROGRAM = (HERE / "release_0_2_program.py").read_text()
@@ -31,8 +26,8 @@ LEDGER = [[15, 15, 0], [1, 2, 4, 8], [20_000]]
 JOBS = {"0": "succeeded", "3": "failed", "cancelled": "stopped", "running": "failed"}
 
 
-def extract(place, kind, *names, release="0_2", subject="release"):
-    with tarfile.open(HERE / f"{subject}_{release}.tar.xz") as archive:
+def extract(place, kind, *names, release="0_2", subject="release", python=PYTHON):
+    with tarfile.open(written_by(python, HERE / f"{subject}_{release}.tar.xz")) as archive:
         for member in archive:
             top, *parts = Path(member.name).parts
             if top == kind and parts and parts[0] in names:
@@ -63,7 +58,7 @@ def check_tables(place):
 
 @pytest.mark.parametrize(
     ("release", "kind"),
-    [("0_2", "closed"), ("0_2", "killed"), ("0_3", "killed"), ("0_4", "killed")],
+    [("0_2", "closed"), *((each, "killed") for each in ("0_2", "0_3", "0_4", "0_5"))],
 )
 def test_the_directory_of_a_head_and_a_durable_directory_open(place, release, kind):
     extract(place, kind, "node", "durable", "jobs.json", release=release)
@@ -101,7 +96,7 @@ def test_a_backup_restores_its_tables_and_journals(place):
     check_tables(place)
 
 
-@pytest.mark.parametrize("release", ["0_3", "0_4"])
+@pytest.mark.parametrize("release", ["0_3", "0_4", "0_5"])
 def test_a_backup_restores_the_keys_and_timers_of_a_shard(place, release):
     extract(place, "killed", "keys.backup", release=release)
     place.start(*HEAD, "--restore", "keys.backup")

@@ -2,11 +2,10 @@
 
 release_0_3_writer.py wrote the fixture with that release. Never write it with a later one.
 test_release_0_2.py opens the folder "killed", which has the data of its own program.
-release_0_4_writer.py has stored the data of the same program with release 0.4.
+The writers of releases 0.4 and 0.5 have stored the data of the same program with those releases.
 """
 
 import json
-import sys
 
 import pytest
 
@@ -14,12 +13,7 @@ from tests.multinode.release_0_3_program import KEYS
 from tests.multinode.test_release_0_2 import HEAD, HERE, extract
 from tests.multinode.test_voters import start
 
-pytestmark = [
-    pytest.mark.skipif(
-        sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
-    ),
-    pytest.mark.mandatory,
-]
+pytestmark = pytest.mark.mandatory
 
 PROGRAM = (HERE / "release_0_3_program.py").read_text()
 HEARD = [["kept", 1], ["kept", 2]]
@@ -29,7 +23,7 @@ zray.init(namespace="stored")
 news, method = zray.topic("news"), zray.get_actor("replicated")[0].hear
 print(news.subscriber_count(), news.unsubscribe(method, "kept"), news.subscriber_count())
 """
-each_release = pytest.mark.parametrize("release", ["0_3", "0_4"])
+each_release = pytest.mark.parametrize("release", ["0_3", "0_4", "0_5"])
 
 
 def stored_keys_and_timers(place, directory):

@@ -2,10 +2,10 @@
 
 tests/whitebox/multinode/release_0_4_writer.py wrote the fixture with that release. Never write it
 with a later one. test_release_0_2.py and test_release_0_3.py open the data of their own programs.
+release_0_5_writer.py has stored the data of the same program with release 0.5.
 """
 
 import json
-import sys
 import uuid
 import zlib
 from pathlib import Path
@@ -20,12 +20,8 @@ from tests.multinode.test_voters import start
 from tests.waiting import wait_until
 from zray.util import state
 
-pytestmark = [
-    pytest.mark.skipif(
-        sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
-    ),
-    pytest.mark.mandatory,
-]
+pytestmark = pytest.mark.mandatory
+each_release = pytest.mark.parametrize("release", ["0_4", "0_5"])
 
 PROGRAM = (HERE / "release_0_4_program.py").read_text()
 LEDGERS = ("state", "replay", "key")
@@ -59,10 +55,10 @@ def entries(stream=(), branches=()):
     }
 
 
-def check_program(place, kind, env=None):
+def check_program(place, release, kind, env=None):
     """Check that each open call takes effect once, and that handles, timers and topics work."""
     first, second = json.loads((place.folder / "lives.json").read_text())
-    assert not {*first["ids"]} & {*second["ids"]}, "release 0.4 has given the actors new ids"
+    assert not {*first["ids"]} & {*second["ids"]}, "the revival has given the actors new ids"
     one_way = {f"{name} one-way": ["sent"] for name in PAYERS}
     expected = {
         "replies": REPLIES,
@@ -81,7 +77,9 @@ def check_program(place, kind, env=None):
             "async": ["committed", "open"],
         },
     }
-    if kind == "directory":  # Release 0.4 has stored only the subscriptions of keys there.
+    if release == "0_5":  # It lacks the limit that the program lowers, so it has kept the reply.
+        expected["replies"] = REPLIES | {"refused": [1]}
+    elif kind == "directory":  # Release 0.4 has stored only the subscriptions of keys there.
         for name in ("state", "replay"):
             expected["ledgers heard"][name], expected["payers heard"][name] = NEWS[:3], []
     found = json.loads(place.drive(PROGRAM, "read", kind, env=env))
@@ -101,7 +99,7 @@ def stored_nodes():
 
 def check_tables(place):
     done = place.run("cluster-version", "--json", "--dir", str(place.node))
-    assert json.loads(done.stdout)["cluster_version"] == 5
+    assert json.loads(done.stdout)["cluster_version"] == 6  # The start has raised that of 0.4.
     with zray.init(str(place.node)):
         wait_until(lambda: [row["state"] for row in stored_nodes()] == ["DEAD"] * 5, 40)
         resources = [row["resources_total"] for row in stored_nodes()]
@@ -120,27 +118,30 @@ def set_current_boot_id(node):
         manifest.write_bytes(zlib.crc32(body).to_bytes(4, "little") + body)
 
 
-def test_a_durable_directory_that_was_resumed_before_opens(place):
-    extract(place, "revived_directory", "durable", "lives.json", release="0_4")
+@each_release
+def test_a_durable_directory_that_was_resumed_before_opens(place, release):
+    extract(place, "revived_directory", "durable", "lives.json", release=release)
     assert place.run("state", "durable", "--verify").returncode == 0
-    check_program(place, "directory", {"ZRAY_ADDRESS": "local"})
+    check_program(place, release, "directory", {"ZRAY_ADDRESS": "local"})
 
 
-def test_revived_actors_without_durable_come_back_in_the_same_boot(place):
-    extract(place, "revived_standalone", "node", "lives.json", release="0_4")
+@each_release
+def test_revived_actors_without_durable_come_back_in_the_same_boot(place, release):
+    extract(place, "revived_standalone", "node", "lives.json", release=release)
     set_current_boot_id(place.node)
     place.start()
-    check_program(place, "standalone")
+    check_program(place, release, "standalone")
 
 
 @pytest.mark.parametrize("source", ["directories", "backup"])
-def test_revived_durable_actors_their_modules_and_the_tables_come_back(place, source):
+@each_release
+def test_revived_durable_actors_their_modules_and_the_tables_come_back(place, release, source):
     names = ["tables.backup"] if source == "backup" else ["node", "other"]
-    extract(place, "revived_cluster", *names, "absent", "lives.json", release="0_4")
+    extract(place, "revived_cluster", *names, "absent", "lives.json", release=release)
     head = place.start(*HEAD, *(["--restore", *names] if source == "backup" else []))
     join = ("--join", head["address"], "--keys", "none")
     start(place, "other", *join)
-    check_program(place, "cluster")
+    check_program(place, release, "cluster")
     assert read_actor(place, "modules", "importer") == ["beside", "outside", "uploaded"]
     check_tables(place)
     if source == "backup":  # It has omitted an actor, which waits for its node.

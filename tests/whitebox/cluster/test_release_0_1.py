@@ -4,7 +4,6 @@ release_0_1_writer.py wrote the fixtures with that release. Never write them aga
 """
 
 import lzma
-import sys
 from pathlib import Path
 
 import msgpack
@@ -12,6 +11,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL_OF_0_1, with_code_of_0_1
 from zray.actor import ActorHandle
 from zray.actors.values import ValueIO
 from zray.cli import replay
@@ -20,12 +20,7 @@ from zray.protocol import arguments, outcome
 from zray.protocol.arguments import UNKNOWN_ITEM, unpack_record
 from zray.serialization import blob
 
-pytestmark = [
-    pytest.mark.skipif(
-        sys.version_info[:2] != (3, 11), reason="the fixtures contain bytecode of Python 3.11"
-    ),
-    pytest.mark.mandatory,
-]
+pytestmark = pytest.mark.mandatory
 
 HERE = Path(__file__).parent
 FIXTURE = msgpack.unpackb(
@@ -55,6 +50,7 @@ CALLS = {
     "named with refs": ((LARGE, ["<text>"]), {}, ["large", "text"]),
 }
 """The args, the kwargs and the lineage references of each call."""
+WITH_CODE = ("own value", "own value among others")
 TASK_NAMES = {"named": "rollout 7", "named with refs": "rollout 8"}
 MAPS = {
     "plain map": ([1, "a", None], {}),
@@ -111,14 +107,21 @@ def test_every_recorded_batch_is_checked():
 
 
 @pytest.mark.parametrize("writable", [False, True])
-@pytest.mark.parametrize("form", CALLS)
+@pytest.mark.parametrize(
+    "form",
+    [pytest.param(each, marks=with_code_of_0_1 if each in WITH_CODE else ()) for each in CALLS],
+)
 def test_a_call_has_its_values_name_and_lineage(runtime, form, writable):
     args, kwargs, references = CALLS[form]
     stored = FIXTURE["batches"][form]
     # A restarted actor converts the arguments of its unfinished tasks to the current format.
     for data in (stored, unpack_record(stored).pack()):
-        found = RecordedValues(runtime).load_arguments(data, writable)
-        assert comparable(found) == comparable((args, kwargs))
+        if form in WITH_CODE and PYTHON != FIRST_PYTHON:
+            with pytest.raises(zray.errors.SerializationError, match=REFUSAL_OF_0_1):
+                RecordedValues(runtime).load_arguments(data, writable)
+        else:
+            found = RecordedValues(runtime).load_arguments(data, writable)
+            assert comparable(found) == comparable((args, kwargs))
         assert arguments.task_name([data], 0) == TASK_NAMES.get(form, "")
         assert lineage(msgpack.packb([data]), is_map=False).get(0, []) == references
 
@@ -137,11 +140,15 @@ def test_a_negative_position_is_the_value_of_a_nested_reference():
     assert blob.decode(record.nested[FIXTURE["ids"]["late"]]) == 9
 
 
+@with_code_of_0_1
 def test_an_exported_journal_replays(runtime, capsys):
     """The replay runs in a session, because an export lacks the classes of the arguments."""
-    assert (
-        replay.replay(str(HERE / "format_1_release_0_1.journal"), None, replay.ReplayRequest()) == 0
-    )
+    journal = str(HERE / "format_1_release_0_1.journal")
+    if PYTHON != FIRST_PYTHON:
+        with pytest.raises(zray.errors.SerializationError, match=REFUSAL_OF_0_1):
+            replay.replay(journal, None, replay.ReplayRequest())
+        return
+    assert replay.replay(journal, None, replay.ReplayRequest()) == 0
     printed = capsys.readouterr().out
     for call in (
         "0 __init__(array([0, 1])) -> None",

@@ -12,6 +12,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
+from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL
 from tests.zray.serialization.code_table import runtime_with
 from zray.errors import SerializationError
 from zray.serialization import bindings, blob, script_catalog, sources, stored_code
@@ -147,13 +148,16 @@ def test_a_definition_that_is_too_large_for_the_catalog_is_reported(start, caplo
     assert "keeps the old code of rebate" in caplog.text
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the files contain bytecode")
 @pytest.mark.parametrize("number", [1, 2])
 def test_each_stored_format_is_bound_to_new_code(start, number):
     path = Path(__file__).with_name(f"stored_format_{number}.pickle")
     state, argument, code = pickle.loads(path.read_bytes())
     stored_code.provide(code)
     main, codec = start(EDITED)
+    if number == 1 and PYTHON != FIRST_PYTHON:  # That format has functions by value.
+        with pytest.raises(SerializationError, match=REFUSAL):
+            codec.decode(state)
+        return
     shop = codec.decode(state)
     assert (shop.step, prices(shop)) == (main.Shop().step, [5, 5])
     assert codec.loads(argument) is main.Step.PAID

@@ -1,0 +1,27 @@
+"""Selects the stored fixture whose bytecode this Python can load.
+
+A release writes its fixtures on the oldest and on the newest Python of the whole suite. The file of
+Python 3.11 has the plain name. That of another version is in a subdirectory such as python3.14.
+"""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+FIRST_PYTHON = "3.11"
+WRITERS = (FIRST_PYTHON, "3.14")
+REFUSAL = f"use Python {FIRST_PYTHON} here too"
+"""A part of the error for the bytecode of a fixture that exists only for the first Python."""
+REFUSAL_OF_0_1 = "use Python 3.13 or older here too"
+"""Release 0.1 does not run on Python 3.14, so its bytecode is foreign there."""
+with_code_of_0_1 = pytest.mark.skipif(
+    PYTHON in ("3.12", "3.13"), reason="release 0.1 does not name the Python of its bytecode"
+)
+
+
+def written_by(python: str, fixture: Path) -> Path:
+    if python not in WRITERS:
+        pytest.skip(f"no fixture has bytecode of Python {python}")
+    return fixture if python == FIRST_PYTHON else fixture.parent / f"python{python}" / fixture.name
