@@ -94,7 +94,6 @@ INTROSPECTION = {
     "zray/client/sender.py": _INTERRUPTS,
     "zray/client/wait.py": _INTERRUPTS,
     "zray/compat/fingerprint.py": ["zray/compat/test_fingerprint.py"],
-    "zray/compat/legacy_content_hash.py": ["actors/test_result_checksums.py"],
     "zray/embedding/embedded.py": ["zray/embedding/test_embedded.py"],
     "zray/embedding/serving.py": ["cluster/test_served.py"],
     "zray/groups/fan_out.py": _INTERRUPTS,

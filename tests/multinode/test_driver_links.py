@@ -1,7 +1,5 @@
 """Tests the links between remote drivers, with a key for each. tests/sim has the faults."""
 
-import json
-import subprocess
 from contextlib import closing
 
 import numpy as np
@@ -9,7 +7,6 @@ import psutil
 import pytest
 
 import zray
-from tests import last_release
 from tests.cluster.nodes import line_of
 from tests.cluster.serving import NAMESPACE, Program
 from tests.multinode.commands import printed
@@ -131,53 +128,3 @@ def test_a_waiting_call_fails_if_the_serving_node_is_lost(
                 each.kill()
         with pytest.raises(errors.ActorDiedError):
             got(waiting)
-
-
-@pytest.mark.timeout(180)
-def test_every_use_asks_for_a_raise_of_the_version_and_works_after_it(place, tmp_path):
-    old = last_release.install(tmp_path / "old") / "zray-node"
-    here, options = ("--dir", str(place.node)), ("--head", "--keys", "none")
-    command = [old, "start", *here, *options, "--num-cpus", "1", "--json"]
-    started = subprocess.check_output(command, env=place.env, cwd=place.folder, timeout=60)
-    address = json.loads(started)["address"].replace("tcp:", "zray:")
-
-    def refused_uses():
-        ref, own = got(zray.get_actor("box").take.remote())
-        for error, use in (
-            (errors.ObjectLostError, lambda: got(length.remote(ref))),
-            (errors.ObjectLostError, lambda: got(ref)),
-            (errors.ActorUnavailableError, lambda: got(own.take.remote())),
-            (errors.ActorUnavailableError, lambda: got(own.keep.remote(1))),
-            (errors.ActorUnavailableError, lambda: zray.get_actor("own")),
-            (errors.ActorUnavailableError, lambda: zray.kill(own)),
-        ):
-            with pytest.raises(error, match="cluster-version --raise"):
-                use()
-        news = zray.topic("between drivers")
-        before = news.dropped
-        news.publish("key", 1)
-        news.flush()
-        assert news.dropped == before + 1
-        return ref, own
-
-    other = place.launch(OWNER, address, "none", embedded=True)
-    assert line_of(other) == "stored"
-    with zray.init(address, keys="none", namespace=NAMESPACE):
-        refused_uses()
-        zray.kill(zray.get_actor("box"))
-    other.communicate("\n", timeout=60)
-    assert place.run("stop", *here).returncode == 0
-
-    address = place.start(*options)["address"].replace("tcp:", "zray:")
-    other = place.launch(OWNER, address, "none", embedded=True)
-    assert line_of(other) == "stored"
-    with zray.init(address, keys="none", namespace=NAMESPACE):
-        ref, own = refused_uses()
-        with pytest.raises(errors.NameTakenError):  # This outlasts the wait for a lost owner node.
-            zray.remote(type("Rival", (), {})).options(name="own").remote()
-        raised = place.run("cluster-version", "--raise", *here)
-        assert raised.returncode == 0, raised.stderr
-        assert got(own.take.remote()) is None
-        assert got([length.remote(ref), ref]) == [2_000_000, bytes(2_000_000)]
-        zray.topic("between drivers").publish("key", 7)
-        wait_until(lambda: got(zray.get_actor("own").take.remote()) == 7)

@@ -34,6 +34,8 @@ BufferCallback = Callable[[pickle.PickleBuffer], Any]
 
 _PART_BYTES_MIN = 64 * 1024
 _PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+_PYTHON_OF_0_1 = _PYTHON if sys.version_info < (3, 14) else "3.13 or older"
+"""zray 0.1.0 has recorded no version of Python, and does not run on Python 3.14."""
 
 custom_reducers: dict[type[Any], Reducer] = {}
 """The reducers by exact type."""
@@ -181,7 +183,7 @@ def _rebuild_code(
     filename: str,
     source: bytes,
     is_main: bool,
-    python: str = _PYTHON,
+    python: str = _PYTHON_OF_0_1,
 ) -> Any:
     """Create a code object and restore its file name, which some cloudpickle versions replace.
 
