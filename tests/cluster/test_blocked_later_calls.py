@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests.printed import printed
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("node")]
@@ -305,33 +306,32 @@ def test_declared_calls_share_a_pickle_and_run_once_although_some_send(kind, tmp
     assert zray.get(refs) == [1000 + n if n % 5 else (1000 + n, n // 5) for n in range(1, 501)]
 
 
-def test_an_actor_says_once_that_pickles_take_its_time(tmp_path, capfd):
-    ledger, _same = create("single", Ledger, tmp_path)
-    for method in (ledger.trim_knowingly, ledger.trim_declared):
-        zray.get([method.remote() for _ in range(1000)])
-    output = []
-
+def test_an_actor_says_once_that_pickles_take_its_time(tmp_path):
     def has_warned():
-        zray.get([ledger.trim.remote() for _ in range(1000)])
-        output.append(capfd.readouterr().err)
-        return "may_block=False" in "".join(output)
+        zray.get([ledger.trim.remote() for _ in range(300)])
+        return "may_block=False" in output()
 
-    wait_until(has_warned, timeout_s=60)
-    has_warned()
-    (line,) = (each for each in "".join(output).splitlines() if "may_block" in each)
+    ledger, _same = create("single", Ledger, tmp_path)
+    with printed() as output:
+        for method in (ledger.trim_knowingly, ledger.trim_declared):
+            zray.get([method.remote() for _ in range(500)])
+        wait_until(has_warned, timeout_s=60)
+        has_warned()
+    (line,) = (each for each in output().splitlines() if "may_block" in each)
     assert "trim()" in line
 
 
-def test_a_declared_method_that_waits_gets_a_warning(tmp_path, capfd):
+def test_a_declared_method_that_waits_gets_a_warning(tmp_path):
     ledger, _same = create("single", Ledger, tmp_path)
     zray.get([ledger.trim_declared.remote() for _ in range(300)])
-    for attempt in itertools.count():  # A commit may happen to precede the waiting call.
-        gate = tmp_path / f"gate{attempt}"
-        refs = [ledger.trim_declared.remote(gate=each) for each in [""] * 30 + [str(gate)]]
-        if not zray.wait([refs[-2]], timeout=1)[0]:
-            break
-        gate.touch()
-    wait_until(lambda: "Ledger.trim_declared has may_block=False" in capfd.readouterr().err)
+    with printed() as output:
+        for attempt in itertools.count():  # A commit may happen to precede the waiting call.
+            gate = tmp_path / f"gate{attempt}"
+            refs = [ledger.trim_declared.remote(gate=each) for each in [""] * 30 + [str(gate)]]
+            if not zray.wait([refs[-2]], timeout=5)[0]:
+                break
+            gate.touch()
+        wait_until(lambda: "Ledger.trim_declared has may_block=False" in output())
     gate.touch()
     assert zray.get(refs[-1]) == 331 + 31 * attempt
 

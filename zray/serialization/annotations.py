@@ -33,9 +33,10 @@ def reduce_forward_ref(value: Any) -> Any:
 
     From Python 3.14 on, a field of a dataclass may have one that holds the scopes around it.
     """
-    if type(value).__module__ != "annotationlib" or type(value).__name__ != "ForwardRef":
+    kind: Any = type(value)
+    if (kind.__module__, kind.__name__) != ("annotationlib", "ForwardRef"):
         return None
-    return partial(type(value), module=value.__forward_module__), (value.__forward_arg__,)
+    return partial(kind, module=value.__forward_module__), (value.__forward_arg__,)
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> Signature:
