@@ -49,7 +49,16 @@ _UNGUARDED = nullcontext()
 class Parked:
     """The wait of one fiber."""
 
-    __slots__ = ("deadline", "greenlet", "is_ready", "is_strict", "ref_keys", "resume", "turn")
+    __slots__ = (
+        "deadline",
+        "error",
+        "greenlet",
+        "is_ready",
+        "is_strict",
+        "ref_keys",
+        "resume",
+        "turn",
+    )
 
     def __init__(
         self,
@@ -61,6 +70,8 @@ class Parked:
     ) -> None:
         self.turn, self.is_ready, self.ref_keys = turn, is_ready, ref_keys
         self.greenlet = getcurrent()
+        self.error: Any = None
+        """What the hub throws in. The value of the switch may be that of a refused one."""
         self.deadline = inf if deadline is None else deadline
         self.is_strict = needs_all and deadline is None
         self.resume: Callable[[], object] | None = None
@@ -194,7 +205,9 @@ class Fibers:
         self.turn = None if turn.is_finished else turn
         self.scheduler.enter(turn)
         try:
-            awaited = (self.parked[fiber].greenlet if fiber in self.parked else fiber).switch(value)
+            if (parked := self.parked.get(fiber)) is not None:
+                parked.error = value
+            awaited = (fiber if parked is None else parked.greenlet).switch(value)
         finally:
             self.scheduler.leave(turn)
             self.turn = self.running = self._owner = None
@@ -319,12 +332,13 @@ class Fibers:
             asyncio._leave_task(task.get_loop(), task)
         asyncio._set_running_loop(self.hub.loop)
         try:
-            error = self._main.switch(parked)
+            self._main.switch(parked)
         finally:
             asyncio._set_running_loop(loop)
             if task is not None:
                 asyncio._enter_task(task.get_loop(), task)
-        if error is not None:
+        if parked.error is not None:
+            error, parked.error = parked.error, None
             raise error
 
     @calls_user_code

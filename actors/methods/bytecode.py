@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dis
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from functools import lru_cache
 from graphlib import CycleError, TopologicalSorter
 from types import CodeType, FrameType
@@ -91,30 +91,70 @@ def current_step(frame: FrameType) -> Step:
     return steps[max((each for each in steps if each <= frame.f_lasti), default=0)]
 
 
+def _takes_in(code: CodeType, methods: frozenset[str]) -> list[Step]:
+    steps = steps_of(code).values()
+    return [step for step in steps if any(name in methods for _kind, name in step.accesses)]
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def item_variables(code: CodeType, sources: frozenset[str]) -> set[str]:
+    """Return the variables that a line with one of these names assigns, and their derivatives.
+
+    This is a taint analysis by lines. An accumulator, as in `total += item`, does not count.
+    """
+    lines, tainted = defaultdict[int, set[tuple[str, str]]](set), set[str]()
+    for step in steps_of(code).values():
+        lines[step.line].update(step.accesses)
+    for _line, accesses in sorted(lines.items()):
+        if any(name in sources or (kind == LOAD and name in tainted) for kind, name in accesses):
+            tainted |= {n for kind, n in accesses if kind == STORE and (LOAD, n) not in accesses}
+    return tainted
+
+
 @lru_cache(maxsize=knobs.memoized(1024))
-def is_live(code: CodeType, start: int, name: str, *, in_iteration: bool) -> bool:
-    """Return whether a later line may read a local variable before anything assigns it.
+def is_live(code: CodeType, start: int, name: str, takes: frozenset[str] | None) -> bool:
+    """Return whether the function may read a local variable before anything assigns it.
 
     Args:
         start: the offset of the current instruction.
-        in_iteration: ignore exceptions, and the next iteration of the loops around this line.
+        takes: the methods that take the next item. The search goes around a retry loop, but not
+            into the next item's iteration or out of its loop. With None, it goes around no loop.
     """
     steps = steps_of(code)
-    now = steps[start]
-    pending, seen = [now], {start}
+    now, taking = steps[start], _takes_in(code, takes or frozenset())
+    cycle = _leading_to(steps, taking)
+    # A handler around the take reports on any item, and not on this one.
+    shared = {handler for step in taking for handler in step.handlers}
+    pending, seen = [(now, False)], set[tuple[int, bool]]()
     while pending:
-        step = pending.pop()
-        for offset in step.successors + ([] if in_iteration else step.handlers):
+        step, had_looped = pending.pop()
+        for offset in (*step.successors, *(() if takes is None else {*step.handlers} - shared)):
             after = steps[offset]
-            if offset in seen or (in_iteration and step.line < after.line <= now.line):
-                continue  # Only a loop's header leads down to the lines that have run already.
-            seen.add(offset)
+            has_looped = had_looped or step.line < min(after.line, now.line)
+            is_beyond = takes is None or after in taking or (start in cycle and offset not in cycle)
+            if (offset, has_looped) in seen or (has_looped and is_beyond):
+                continue
+            seen.add((offset, has_looped))
             kinds = [kind for kind, each in after.accesses if each == name and kind != ATTRIBUTE]
-            if kinds[:1] == [LOAD] and after.is_after(now):
+            if kinds[:1] == [LOAD] and (takes is not None or after.is_after(now)):
                 return True
             if STORE not in kinds:
-                pending.append(after)
+                pending.append((after, has_looped))
     return False
+
+
+def _leading_to(steps: dict[int, Step], targets: list[Step]) -> set[int]:
+    """Return the offsets from which the function may reach one of these instructions."""
+    predecessors = defaultdict[int, list[int]](list)
+    for step in steps.values():
+        for offset in (*step.successors, *step.handlers):
+            predecessors[offset].append(step.offset)
+    found, pending = set[int](), [each.offset for each in targets]
+    while pending:
+        if (offset := pending.pop()) not in found:
+            found.add(offset)
+            pending += predecessors[offset]
+    return found
 
 
 def has_while_loop(code: CodeType) -> bool:

@@ -21,12 +21,13 @@ from typing import Any
 from zray.host import interpreter
 from zray.serialization.start_hook import attributes_of
 
-from .bytecode import ATTRIBUTE, STORE, current_step, is_live, steps_of
+from .bytecode import ATTRIBUTE, STORE, current_step, is_live, item_variables, steps_of
 from .references import coroutines_of, frames_of, is_users_module, package_of
 from .resources import CONTAINERS, QUEUES, members_of
 
 Work = asyncio.Task[Any] | Thread
 _POPS = frozenset(("pop", "popleft", "popitem", "heappop"))
+_GETS = frozenset(("get", "get_nowait"))
 
 
 def awaited_queue(work: Work) -> Any:
@@ -69,7 +70,7 @@ def consumed_by(work: Work, others: Container[CodeType] = ()) -> dict[Any, set[s
             else:
                 continue
             queues = _queues_in(value) or queues  # A subscript may come before the method.
-    return {each: names for each, names in calls.items() if names & {"get", "get_nowait"}}
+    return {each: names for each, names in calls.items() if names & _GETS}
 
 
 def _queues_in(value: Any) -> list[Any]:
@@ -115,7 +116,7 @@ def holds_batch(work: Work, value: Any) -> bool:
         type(each) is list and each and id(each) not in saved
         for frame in frames_of(work)
         if "append" in frame.f_code.co_names and "task_done" not in frame.f_code.co_names
-        for each in _live_values(frame)
+        for each in _live_values(frame, frozenset())
     )
 
 
@@ -131,10 +132,13 @@ def holds_popped_item(work: Work) -> bool:
             continue
         if max(lines) >= now.line:  # The awaited expression has the pop().
             return True
+        # The target of an assignment of several lines comes before the line with the pop().
+        following = [after for step, after in pairwise(steps) if step.line in lines]
+        lines |= {each.line for each in following if each.opname.startswith(("STORE_", "UNPACK_"))}
         names = {name for line, kind, name in past if kind == STORE and line in lines}
         items = {id(each) for name, each in frame.f_locals.items() if name in names} - {id(None)}
         passed = callee.f_locals.values() if callee and package_of(callee) != "asyncio" else ()
-        if not items.isdisjoint(map(id, (*passed, *_live_values(frame)))):
+        if not items.isdisjoint(map(id, (*passed, *_live_values(frame, _POPS)))):
             return True
     return False
 
@@ -150,19 +154,26 @@ def _sleeps_without_item(work: Work) -> bool:
         )
     else:
         is_asleep = [each.f_code for each in frames[1:]] == [asyncio.sleep.__code__]
-    return is_asleep and all(
-        isinstance(each, QUEUES) for each in _live_values(frames[0], in_iteration=True)
-    )
+    if not is_asleep:
+        return False
+    code = frames[0].f_code
+    # If this function has no get(), one of its instance's methods takes the items.
+    sources = frozenset(code.co_varnames[:1]) if _GETS.isdisjoint(code.co_names) else _GETS
+    items = _live_values(frames[0], _GETS, item_variables(code, sources))
+    return all(isinstance(each, QUEUES) for each in (*items, *_live_values(frames[0], None)))
 
 
-def _live_values(frame: FrameType, *, in_iteration: bool = False) -> Iterator[Any]:
-    """Yield the local variables, but no arguments, that later lines read before assigning them."""
+def _live_values(
+    frame: FrameType, takes: frozenset[str] | None, names: Container[str] | None = None
+) -> Iterator[Any]:
+    """Yield the local variables, but no arguments, that are live. See is_live() for `takes`."""
     if not is_users_module(package_of(frame)):
         return
     code, start = frame.f_code, current_step(frame).offset
     outer = {*code.co_varnames[: code.co_argcount], *code.co_freevars}
     for name, value in [*frame.f_locals.items()]:
-        if name not in outer and is_live(code, start, name, in_iteration=in_iteration):
+        is_wanted = name not in outer and (names is None or name in names)
+        if is_wanted and is_live(code, start, name, takes):
             yield value
 
 

@@ -30,7 +30,7 @@ from zray.protocol.arguments import StoredValues, unpack_record
 from zray.protocol.ids import ObjectId
 from zray.serialization import blob
 from zray.serialization.lazy_imports import LazyImport
-from zray.serialization.named_code import named_in
+from zray.serialization.named_code import may_name_code, named_in
 from zray.serialization.snapshots import immutable_base
 from zray.serialization.start_hook import attributes_of
 
@@ -59,6 +59,10 @@ _BLOCKING_GLOBALS = frozenset((
     "__import__", "SystemExit", *_REFLECTION,
 ))  # fmt: skip
 _BLOCKING_OPCODES = frozenset(("GET_AWAITABLE", "GET_AITER", "IMPORT_NAME"))
+_NEWER_PATH_MEMBERS = (
+    "copy", "copy_into", "from_uri", "info", "is_junction", "move", "move_into", "walk",
+)  # fmt: skip
+"""Python 3.11 lacks these. They count as computation, so that no verdict depends on the version."""
 _HOOKS = ("__init__", "__ray_", "__zray_", "__getstate__", "__setstate__", "__del__")
 """No expression calls these methods of the actor without naming them."""
 _SCHEMA = ("__pydantic_core_schema__", "__pydantic_decorators__", "__pydantic_fields__")
@@ -103,6 +107,10 @@ class BlockingAnalysis:
         self.cannot_block(call, may_begin=False)
 
     def cannot_block(self, call: ActorCall, *, may_begin: bool = True) -> bool:
+        reach, data = self._reach, call.arguments
+        is_plain = call.returns >= 0 and data[0] == outcome.PICKLE and not may_name_code(data)
+        if is_plain and reach is not None and call.method in reach.methods:
+            return True  # The call before it has left `has_only_computed` set.
         is_declared = call.returns >= 0 and self.declaration(call) is False
         # A declared method may store anything, so the result outlasts only one that is proven too.
         if self._reach is not None or (may_begin and not is_declared and self.debt_s <= 0):
@@ -235,7 +243,8 @@ class _Reach:
             raise _MayBlockError
         if cls.__module__.partition(".")[0] not in _COMPUTING and (base := immutable_base(cls)):
             # An immutable value is data, but a subclass may add I/O, as Path does to PurePath.
-            added = {name: open for name in {*dir(cls)} - {*dir(base)} if name[0] != "_"}
+            names = {*dir(cls)}.difference(dir(base), _NEWER_PATH_MEMBERS)
+            added = {name: open for name in names if name[0] != "_"}
             return self._add_namespace(lambda: added)
         if _is_computing(cls.__module__):
             return []

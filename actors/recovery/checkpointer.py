@@ -263,8 +263,10 @@ class Checkpointer:
     def defer(self, finished: ActorCall, following: ActorCall, *, was_quick: bool) -> None:
         """Let the dirty calls share the next call's checkpoint if possible, or else commit them."""
         analysis = self.analysis
-        if not (was_quick or analysis.has_only_computed or self._proves_computation(finished)):
+        if not (was_quick or analysis.has_only_computed):
             self.commit()  # It may have done I/O, which a crash of the next call must not repeat.
+            if self._takes_snapshots and analysis.state_bytes > _COMPARED_BYTES:
+                analysis.cannot_block(finished)  # The result serves only the later calls.
             self._count_pickle(finished)
         elif self._may_skip_snapshot() and analysis.cannot_block(following):
             following.is_pinned, self._snapshot = True, None
@@ -274,10 +276,6 @@ class Checkpointer:
         else:
             self._snapshot_or_commit()
             self._count_pickle(following)
-
-    def _proves_computation(self, finished: ActorCall) -> bool:
-        is_worthwhile = self._takes_snapshots and self.analysis.state_bytes > _COMPARED_BYTES
-        return is_worthwhile and self.analysis.cannot_block(finished)
 
     def _snapshot_or_commit(self) -> None:
         started_at = _now()

@@ -149,7 +149,7 @@ class RngWatch:
         self._generator = cast("MethodType", random.getstate).__self__
         self._read_python: Callable[[], bytes] = lambda: pickle.dumps(random.getstate(), 5)
         if interpreter.is_known:
-            start, end = object.__basicsize__, random.Random.__mro__[1].__basicsize__
+            start, end = object.__basicsize__, type(self._generator).__mro__[-2].__basicsize__
             self._read_python = _view(id(self._generator) + start, end - start).tobytes
         self._numpy: tuple[object, memoryview] | None = None
         """The global bit generator, and the memory of its state."""

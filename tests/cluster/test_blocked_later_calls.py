@@ -343,3 +343,35 @@ def test_a_declaration_that_cannot_hold_is_refused(tmp_path):
         zray.method(may_block=False, batch_size=2)
     with pytest.raises(zray.errors.OptionError, match=r"set it in @zray\.method"):
         create("single", Ledger, tmp_path)[0].trim.options(may_block=False)
+
+
+def test_a_slow_call_that_has_dropped_its_client_commits_alone(tmp_path):
+    class Mail:
+        def send(self):
+            time.sleep(0.002)
+            with open(tmp_path / "sent", "a") as file:
+                file.write("x")
+
+    class Outbox(Orders):
+        def __init__(self):
+            self.rows, self.mails = dict.fromkeys(range(20_000)), [Mail()]
+
+        def deliver(self):
+            mails, self.mails = self.mails, []
+            for mail in mails:
+                mail.send()
+
+        def crash(self, died):
+            if died and not died.exists():
+                died.touch()
+                os._exit(1)
+
+    outbox, _same = create("single", Outbox, tmp_path)
+    zray.get([outbox.crash.remote(None) for _ in range(50)])
+    outbox.pause.remote(gate := tmp_path / "gate")
+    wait_until(gate.with_suffix(".begun").exists)
+    refs = [outbox.deliver.remote(), outbox.crash.remote(tmp_path / "died")]
+    zray.wait(refs, timeout=0.05)  # This sends the calls.
+    gate.touch()
+    zray.get(refs)
+    assert (tmp_path / "sent").read_text() == "x"

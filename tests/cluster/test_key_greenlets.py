@@ -100,3 +100,28 @@ def test_two_keys_cannot_be_inside_one_scheduler(tmp_path):
     with pytest.raises(errors.DeadlockError, match="inside a greenlet of gevent"):
         zray.get(keys["a"].add.remote("gevent", keys["bb"], keys["rice"]), timeout=60)
     assert zray.get(keys["a"].add.remote("gevent", keys["bb"]), timeout=60) == 3
+
+
+def test_a_key_that_enters_the_greenlet_of_a_waiting_one_fails_alone(tmp_path):
+    class Caller(Product):
+        shared = None
+
+        def call(self, other):
+            def serve(job):
+                while True:
+                    function, caller = job
+                    job = caller.switch(function())
+
+            cls = type(self)
+            cls.shared = cls.shared or greenlet(serve)
+            return cls.shared.switch((lambda: ask(other), getcurrent()))
+
+    def ask(other):
+        try:
+            return other and zray.get(other.call.remote(None))
+        except errors.DeadlockError:
+            return "refused"
+
+    keys = create(Caller, tmp_path)
+    assert zray.get(keys["a"].call.remote(keys["b"]), timeout=60) == "refused"
+    assert zray.get(keys["b"].call.remote(None), timeout=60) is None

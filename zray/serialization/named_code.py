@@ -7,6 +7,7 @@ have too much, because the program's data can look like them, but it lacks nothi
 
 from __future__ import annotations
 
+import pickle
 import re
 import sys
 from functools import reduce
@@ -29,6 +30,11 @@ _MEMOIZED_NAME = re.compile(_GLOBAL + rb"(?:(?<=h...)|(?<=j.{6}))", re.DOTALL)
 _DIGESTS = re.compile(rb"\x83.zC.(.{%d})" % CODE_ID_BYTES, re.DOTALL)
 """EXT2 with a code of class_cache.py or closures.py, and SHORT_BINBYTES."""
 _MISSING = object()
+
+
+def may_name_code(pickled: bytes) -> bool:
+    """Return False if named_in() certainly finds nothing in a pickle."""
+    return pickle.STACK_GLOBAL in pickled or pickle.EXT2 in pickled
 
 
 def named_in(data: bytes | memoryview) -> list[Any]:

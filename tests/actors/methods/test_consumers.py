@@ -125,6 +125,26 @@ class Holding:
         await sleep(HOUR_S)
         use(item)
 
+    async def read_by_the_test_of_a_retry_loop(items):
+        while True:
+            item = items.pop()
+            while not use(item):
+                await sleep(HOUR_S)
+
+    async def read_at_the_top_of_a_retry_loop(items):
+        while True:
+            item = items.pop()
+            for _attempt in range(3):
+                use(item)
+                await sleep(HOUR_S)
+
+    async def assigned_on_another_line(items):
+        item = (
+            items.pop()
+        )  # fmt: skip
+        await sleep(HOUR_S)
+        use(item)
+
     async def in_the_awaited_expression(items):
         await sleep(HOUR_S, items.pop())
 
@@ -155,6 +175,20 @@ class Finished:
             except OSError:
                 await sleep(HOUR_S)
             use(items.pop())
+
+    async def read_by_a_handler_of_the_whole_loop(items):
+        try:
+            while True:
+                item = items.pop()
+                await sleep(HOUR_S)
+        except OSError:
+            use(item)
+
+    async def read_after_the_loop(items):
+        while not use():
+            item = items.pop()
+            await sleep(HOUR_S)
+        use(item)
 
     async def read_by_an_earlier_handler(items):
         while True:
@@ -201,6 +235,15 @@ class IdlePollers:
             else:
                 count += queue.get_nowait()
 
+    async def with_a_count_after_the_loop(queue):
+        count = 0
+        while not use():
+            if queue.empty():
+                await sleep(HOUR_S)
+                continue
+            count += queue.get_nowait()
+        use(count)
+
     async def with_a_handler(queue):
         while True:
             try:
@@ -239,6 +282,13 @@ class BusyPollers:
             while not use():
                 await sleep(HOUR_S)
             use(item)
+
+    async def in_a_retry_loop(queue):
+        while True:
+            item = queue.get_nowait()
+            order = item.upper()
+            while not use(order):
+                await sleep(HOUR_S)
 
     async def in_a_handler(queue):
         while True:

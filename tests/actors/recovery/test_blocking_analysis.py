@@ -217,6 +217,7 @@ def long_loop():
         lambda self: self.add((Status(1), Point(1)._replace(x=2), dataclasses.replace(Box()))),
         lambda self: self.add((gcd(2, 4), statistics.mean([1]), all(each for each in "ab"))),
         lambda self: self.add((hashlib.sha256(), uuid.uuid4(), re.compile("a"), json.dumps(1))),
+        lambda self: LOG.info("%s %s", self.path, self.rows.copy()),
         lambda self: self.add(self.path.with_suffix(".txt").name),
         lambda self: self.add(Order(len(self.rows))),
         lambda self: [self.rows.get(each) for each in sorted(self.rows)],
