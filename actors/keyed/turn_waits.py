@@ -106,11 +106,13 @@ class TurnWaits:
         if current.parent is None or get_ident() != self._thread:
             return False
         # The parent may be a library's scheduler, which no other key can use during this wait
-        # (Fibers.park). So the wait blocks the shard, unless that would be a deadlock.
+        # (Fibers.park). So the wait blocks the shard, unless it is for a shard of the same class.
         with self._runtime.lock:
-            return any(
-                self._calls_to_keys(turn, self._session.resolver.with_dependencies(ref_keys))
-            )
+            awaited = self._session.resolver.with_dependencies(ref_keys)
+            numbers = (task_number_of(each) for each in awaited if type(each) is int)
+            routes = filter(None, map(self._session.actors.by_number.get, numbers))
+            is_sibling = any(each.class_name == self._instance.class_name for each in routes)
+            return is_sibling or any(self._calls_to_keys(turn, awaited))
 
     def _begin(self, turn: Turn, ref_keys: Collection[RefKey]) -> Mode:
         if self.interleaving.option:

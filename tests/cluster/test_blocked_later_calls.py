@@ -1,6 +1,7 @@
 """The reply of a finished call does not wait for a later call that blocks."""
 
 import asyncio
+import dataclasses
 import enum
 import itertools
 import os
@@ -235,9 +236,13 @@ def test_an_argument_that_is_data_costs_no_pickle(kind, tmp_path):
     class Size(enum.Enum):
         LARGE = 1
 
+    @dataclasses.dataclass
+    class Row:
+        size: Size
+
     ledger, _same = create("single", Ledger, tmp_path)
     values = {
-        "enum": [Size.LARGE, Color.RED],
+        "enum": [Row(Size.LARGE), Color.RED],
         "path": tmp_path,
         "function": lambda: kind,
         "objects": [Ticket() for _ in range(500)],  # Their load is not quick.

@@ -1,10 +1,13 @@
 """A key waits for other keys from inside the greenlet of a library."""
 
+import os
+
 import gevent
 import pytest
 from greenlet import getcurrent, gettrace, greenlet
 
 import zray
+from tests.waiting import wait_until
 from zray import errors
 
 pytestmark = [pytest.mark.slow, pytest.mark.introspection, pytest.mark.usefixtures("node")]
@@ -56,6 +59,16 @@ class Product:
     def read_through_task(self, other):
         return nested(lambda: zray.get(read.remote(other)))
 
+    def meet(self, runner, own, awaited, other):
+        """Wait for a key of another shard, once a key of that shard is running too."""
+        own.touch()
+        wait_until(awaited.exists)
+        find = lambda: zray.get_actor(own.parent.name)[other]  # noqa: E731
+        return RUNNERS[runner](lambda: zray.get(find().read.remote()))
+
+    def pid(self):
+        return os.getpid()
+
     def has_tracer(self):
         return gettrace() is not None
 
@@ -82,6 +95,19 @@ def test_the_wait_gets_the_value(cls, runner, tmp_path):
 def test_the_awaited_key_waits_in_a_greenlet_too(runner, tmp_path):
     keys = create(Product, tmp_path)
     assert zray.get(keys["a"].add.remote(runner, keys["bb"], keys["rice"]), timeout=60) == 7
+
+
+@pytest.mark.parametrize("runner", RUNNERS)
+def test_unrelated_calls_between_two_shards_do_not_deadlock(runner, tmp_path):
+    keys = zray.KeyedActors(Product, name=tmp_path.name, shards=2, num_cpus=0)
+    pids = {name: zray.get(keys[name].pid.remote()) for name in "abcdefghijkl"}
+    left, right = ([name for name in pids if pids[name] == pid] for pid in {*pids.values()})
+    first, second = tmp_path / "first", tmp_path / "second"
+    refs = [
+        keys[left[0]].meet.remote(runner, first, second, right[1]),
+        keys[right[0]].meet.remote(runner, second, first, left[1]),
+    ]
+    assert zray.get(refs, timeout=60) == [1, 1]
 
 
 def test_the_wait_lets_a_task_call_the_shard(tmp_path):

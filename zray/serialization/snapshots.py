@@ -336,6 +336,8 @@ class Snapshot:
             return (value.__self__,)  # A method such as TABLE.get exposes its owner.
         if kind in _C_DESCRIPTORS:
             return (value.__objclass__,)
+        if (kind.__module__, kind.__name__) == ("builtins", "sentinel"):
+            return ()  # From Python 3.15 on, dataclasses.MISSING is one. It is pickled by its name.
         if issubclass(kind, Enum):
             return (kind,)  # A member is pickled as a lookup in its class.
         if kind in (GenericAlias, UnionType) or kind.__module__ == "typing":
