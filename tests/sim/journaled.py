@@ -175,7 +175,7 @@ class _Runtime(AllParts):
         self.transport, self.notify = worker.peers, worker.call
         self.garbage = worker.session.references.garbage
         self.directory, self.welcome = worker.own_node.directory, {}
-        self.objects = SimpleNamespace(before_result=None)
+        self.objects = SimpleNamespace(before_result=None, read_held=lambda _object_id: None)
         self.call_timers = SimpleNamespace(timers={})
         self.functions = SimpleNamespace(put=lambda _digest, _code: None)  # See load_code().
         self.actors, self.job = SimpleNamespace(call=self._call_actor), JobState()
