@@ -19,6 +19,7 @@ import math
 import os
 import queue
 import random
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -128,6 +129,7 @@ class Thread:
         """Whether the thread would run if its process were not stopped."""
         self.locals: list[dict[str, Any]] = [{} for _ in running.locals]
         self.loop: asyncio.AbstractEventLoop | None = None
+        self.task: asyncio.Task[Any] | None = None
         self.greenlet: greenlet | None = None
         self._call = target, args
         self._wait_number = 0
@@ -295,6 +297,8 @@ class Kernel:
         for values, own in zip(self.locals, thread.locals, strict=True):
             values.update(own)
         asyncio._set_running_loop(thread.loop)
+        if thread.task is not None:
+            asyncio._enter_task(thread.loop, thread.task)
 
     def leave(self) -> Thread:
         """Save the state of the running thread, and return that thread."""
@@ -304,6 +308,11 @@ class Kernel:
             own.update(values)
             values.clear()
         thread.loop = asyncio._get_running_loop()
+        # From Python 3.14 on, the current task belongs to the real thread, and not to its loop.
+        has_tasks = thread.loop is not None and sys.version_info >= (3, 14)
+        thread.task = asyncio.current_task(thread.loop) if has_tasks else None
+        if thread.task is not None:
+            asyncio._leave_task(thread.loop, thread.task)
         asyncio._set_running_loop(None)
         self.thread = None
         return thread
