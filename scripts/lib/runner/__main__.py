@@ -131,7 +131,7 @@ def run(given: argparse.Namespace, folder: Path) -> int:
     with closing(execute(schedule, folder, progress)) as processes:
         for process in processes:
             ended.append(process)
-            if process.part.stage is plan.Stage.MANDATORY:
+            if process.part.stage is plan.Stage.MANDATORY and not process.part.is_retry:
                 mandatory_s = time.monotonic() - began
             if not schedule.is_interrupted:
                 print_part(process)
