@@ -6,6 +6,7 @@ message, because of a brief lack of memory. These functions tell the two cases a
 
 from __future__ import annotations
 
+import copy
 import errno
 import threading
 import time
@@ -48,7 +49,7 @@ def retry_on_resource_error(attempt: Callable[[], T], timeout_s: float = float("
 
 def start_thread(thread: threading.Thread, timeout_s: float = float("inf")) -> None:
     """Start a thread, retrying while the system lacks resources. Raise OSError on a timeout."""
-    deadline = time.monotonic() + timeout_s
+    deadline, original = time.monotonic() + timeout_s, None
     while True:
         try:
             thread.start()
@@ -56,6 +57,10 @@ def start_thread(thread: threading.Thread, timeout_s: float = float("inf")) -> N
         except RuntimeError as error:
             if thread.ident is not None:
                 raise  # The thread was already started.
+            # From Python 3.13 on, a failed start uses a Thread up. Its callers hold this object.
+            original = original or copy.copy(thread)
+            name, is_daemon = thread.name, thread.daemon
+            threading.Thread.__init__(thread, target=original.run, name=name, daemon=is_daemon)
             if time.monotonic() >= deadline:
                 raise OSError(errno.EAGAIN, str(error)) from error
         time.sleep(_PAUSE_S)
