@@ -71,7 +71,11 @@ class Parked:
         self.turn, self.is_ready, self.ref_keys = turn, is_ready, ref_keys
         self.greenlet = getcurrent()
         self.error: Any = None
-        """What the hub throws in. The value of the switch may be that of a refused one."""
+        """The exception that the wait raises when it resumes, or None.
+
+        The result of switch() cannot carry it: after a refused switch into this greenlet, that
+        result belongs to the library that has tried the switch.
+        """
         self.deadline = inf if deadline is None else deadline
         self.is_strict = needs_all and deadline is None
         self.resume: Callable[[], object] | None = None

@@ -200,17 +200,22 @@ def _salvage_actor(
             shard = checkpoint.shard._replace(database=version, key_count=key_count)
             header = checkpoint._replace(shard=shard).header()
             records[last] = CHECKPOINT, header + contents.state
+    if result.lost or is_on_node:  # With this record, the cluster accepts a stale journal.
+        known = contents.fencing.token if contents.fencing else 0
+        records.append((journal_reader.FENCING, packb(journal_reader.Fencing.after_loss(known))))
+    _write_journal(path, records, result.calls, seal)
+    return result
+
+
+def _write_journal(path: str, records: list[Record], done: int, seal: Seal | None) -> None:
+    """Create a journal. Its mappings keep the file open for as long as this frame lives."""
     with closing(DurableJournal(path, lambda: None)) as journal:
         for kind, data in records:
             journal.append_parts(kind, [data])
-        if result.lost or is_on_node:  # With this record, the cluster accepts a stale journal.
-            known = contents.fencing.token if contents.fencing else 0
-            journal.append(journal_reader.FENCING, packb(journal_reader.Fencing.after_loss(known)))
-        journal.cells[DONE] = result.calls
+        journal.cells[DONE] = done
         if seal is not None:
             journal.cells[DIGESTS : DIGESTS + DIGESTS_MAX] = seal.ring
         journal.sync()
-    return result
 
 
 def _newest_seal(actor: StoredActor) -> Seal | None:

@@ -9,6 +9,7 @@ A few objects of libraries are the reverse case: pickle copies them, but each pr
 
 from __future__ import annotations
 
+import builtins
 import dis
 import logging
 import os
@@ -98,7 +99,9 @@ def _by_value_in_main(*arguments: str, **named: str) -> Callable[[Any], Any]:
 
 def _made_in_main(kind: Any, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
     """Instantiate, as if from __main__, a class that records its caller's module."""
-    return FunctionType(_call.__code__, {"__name__": "__main__"})(kind, arguments, named)
+    # On Python 3.12, the constructor imports typing through its caller's builtins.
+    namespace = {"__name__": "__main__", "__builtins__": builtins}
+    return FunctionType(_call.__code__, namespace)(kind, arguments, named)
 
 
 def _call(kind: Any, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
