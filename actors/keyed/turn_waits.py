@@ -101,10 +101,10 @@ class TurnWaits:
 
     def _may_park_here(self, turn: Turn, ref_keys: Collection[RefKey]) -> bool:
         current, fiber = getcurrent(), self._fibers.running
-        if fiber is current or fiber is current.parent:
-            return True
         if current.parent is None or get_ident() != self._thread:
             return False
+        if fiber is current or fiber is current.parent:
+            return True
         # The parent may be a library's scheduler, which no other key can use during this wait
         # (Fibers.park). So the wait blocks the shard, unless it is for a shard of the same class.
         with self._runtime.lock:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.mutants.addresses import ADDRESSES
+from tests.mutants.blocking import BLOCKING
 from tests.mutants.callers import CALLERS
 from tests.mutants.commits import COMMITS
 from tests.mutants.driver_links import DRIVER_LINKS
@@ -293,6 +294,7 @@ FAULTS = (
     *JOURNAL_SAFETY,
     *FINGERPRINTS,
     *RETRIED_CALLS,
+    *BLOCKING,
     *CALLERS,
     *COMMITS,
     *SHARING,

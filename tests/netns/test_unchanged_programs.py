@@ -466,3 +466,59 @@ def test_a_remote_driver_never_starts_empty_while_its_state_is_absent(machines):
     assert f"its state is in {place}" in laptop.run("python count.py", check=False)
     worker.join(head)
     assert laptop.run("python count.py").endswith(f"resumes the state in {place}\n2")
+
+
+# -- waits -----------------------------------------------------------------------------------------
+
+
+def test_a_key_in_a_greenlet_waits_for_a_task_on_another_machine(machines):
+    _head, _worker, laptop = machines
+    program = """
+        from greenlet import greenlet
+        class Product:
+            def __init__(self, key):
+                self.price = len(key)
+            def read(self):
+                return self.price
+            def compare(self, other):
+                ask = on("head", lambda: (host(), get(other.read.remote())))
+                return host(), greenlet(get).switch(ask.remote())
+        zray.init()
+        options = {"shards": 1, "interleave": True, "resources": {"worker": 1}, "num_cpus": 0}
+        keys = zray.KeyedActors(Product, name="products", **options)
+        assert get(keys["a"].compare.remote(keys["rice"])) == ("worker", ("head", 4))
+    """
+    laptop.python(script(program)).wait()
+
+
+def test_declared_calls_from_another_machine_share_a_pickle_and_survive_a_crash(machines):
+    _head, _worker, laptop = machines
+    program = """
+        import collections
+        class Window:
+            pickles = 0
+            def __init__(self):
+                self.rows, self.count = collections.deque(map(str, range(30_000))), 0
+            def __getstate__(self):
+                type(self).pickles += 1
+                return vars(self)
+            @zray.method(may_block=False)
+            def push(self, row):
+                self.rows.append(row)
+                while len(self.rows) > 30_000:
+                    self.rows.popleft()
+                self.count += 1
+                return self.count
+            def read(self):
+                return os.getpid(), self.pickles
+        zray.init()
+        window = on("worker", Window, recovery="state", num_cpus=0).remote()
+        get([window.push.remote("a") for _ in range(1000)])
+        pid, pickles = get(window.read.remote())
+        assert pickles < 400, pickles
+        refs = [window.push.remote("b") for _ in range(1000)]
+        get(refs[100])
+        get(on("worker", lambda: os.kill(pid, 9)).remote())
+        assert get(refs) == [*range(1001, 2001)]
+    """
+    laptop.python(script(program)).wait()
