@@ -78,7 +78,8 @@ def test_equal_attempts_raise_no_alarm_after_a_raise_and_an_upgrade(place, tmp_p
 
     def command(release, name, *words):
         line = [release / "zray-node", *words, "--dir", place.folder / name]
-        return subprocess.check_output(line, timeout=90, **where)
+        env = place.env if release == new else where["env"]  # PYTHONPATH may name a mutant's tree.
+        return subprocess.check_output(line, timeout=90, **where | {"env": env})
 
     def start(release, name):
         role = ("--head",) if name == "near" else ("--join", head["address"])
