@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 
 from zray.client.core_worker import CoreWorker
 from zray.client.task_context import Execution, RunningStep, running_step, step_of
+from zray.protocol.cancelled import task_cancelled
 
 _PRUNE_INTERVAL = 4096
 """The interval, in submitted children, at which the finished ones are pruned."""
@@ -74,6 +75,24 @@ def branch() -> int:
 def current() -> Execution | None:
     """Return the caller's execution, or None outside of a task or call."""
     return local.get() or main
+
+
+def raise_if_stop_due() -> None:
+    """Raise if the calling method runs on after its deadline, and has been cancelled.
+
+    The method gets this error or a CancelledError at an `await`, and only one, so it can clean up.
+    """
+    running = local.get() or main
+    if running is None or not (running.is_stop_due and running.is_cancelled):
+        return
+    if running.thread == get_ident() and not (running.task and _is_other_task(running.task)):
+        running.is_stop_due = False
+        text = f"call {running.name} was cancelled"
+        raise task_cancelled(text, running.submitter, running.number)
+
+
+def _is_other_task(task: Any) -> bool:
+    return task is not sys.modules["asyncio"].current_task(task.get_loop())
 
 
 def step() -> RunningStep | None:

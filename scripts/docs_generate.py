@@ -320,7 +320,8 @@ def options_page() -> str:
         "zray/options/table.py",
         "These options are for `@zray.remote(...)`, `.options(...)` and"
         " `@zray.method(...)`. The columns task, actor and method give the default; an"
-        " empty cell means that the option does not apply. Passing `None` selects the"
+        " empty cell means that the option does not apply. A second `.options()` keeps what"
+        " it does not set itself. Passing `None` selects the"
         " default, except for `placement_group`.",
         "",
         *table(head, honoured),

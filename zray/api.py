@@ -284,6 +284,9 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
 def get_actor(name: str, namespace: str | None = None) -> Any:
     """Return a handle to a named actor, or the ActorGroup or KeyedActors with this name.
 
+    In a journaled actor, a repeat, a timer or a stored call waits for a durable actor that its
+    program has not created again yet.
+
     Args:
         name: the name that the actor was created with.
         namespace: the namespace to search. The default is that of the current job.
@@ -293,20 +296,18 @@ def get_actor(name: str, namespace: str | None = None) -> Any:
         ValueError: the name is empty.
         TypeError: the namespace is not a string.
     """
-    from zray.actor import named_handle
-
     unchecked: Any = name
     if not isinstance(unchecked, str) or not unchecked:
         raise ValueError(f"name={name!r}: get_actor() takes a name that is not empty")
     unchecked = namespace
     if not isinstance(unchecked, str | None):
         raise TypeError(f"namespace={namespace!r}: get_actor() takes a string")
-    handle = named_handle(name, namespace)
-    if handle is None:
-        from zray.keyed_actors import find_keyed
+    find, recorder = partial(_find_actor, name, namespace, {}), runtime().hooks.recorder
+    if recorder is not None and (attempt := recorder.attempt()) is not None:
+        from zray.actor.lookup import find_for_call
 
-        if (keyed := find_keyed(name, namespace)) is not None:
-            return keyed
+        find = partial(find_for_call, runtime(), attempt, name, namespace, find)
+    if (found := find()) is None:
         searched = runtime().job.namespace if namespace is None else namespace
         query = {"name": name, "namespace": searched}
         reason = runtime().rpc.request(messages.Inspect("missing_actor", query))
@@ -315,6 +316,16 @@ def get_actor(name: str, namespace: str | None = None) -> Any:
             name=name,
             namespace=searched,
         )
+    return found
+
+
+def _find_actor(name: str, namespace: str | None, shard_counts: dict[bytes, int]) -> Any:
+    from zray.actor import named_handle
+
+    if (handle := named_handle(name, namespace)) is None:
+        from zray.keyed_actors import find_keyed
+
+        return find_keyed(name, namespace, shard_counts)
     if handle._class_name.startswith(GROUP_CLASS_PREFIX):
         from zray.groups.group import group_of
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import fields
 from typing import Any
 
@@ -19,7 +19,7 @@ from zray.options.table import ActorOptions
 from zray.protocol import knobs
 from zray.protocol.ids import owner_of
 from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX
-from zray.protocol.specs import is_anonymous
+from zray.protocol.specs import DurableSpec, is_anonymous
 from zray.serialization.bindings import code_checksums
 from zray.serialization.module_sources import SCRIPT, source_of
 from zray.serialization.routing_keys import Key, hash_key, pack_key, unpack_key
@@ -176,6 +176,9 @@ class KeyedActors:
         for shard in reversed(self._shards):  # The first shard guards the number of the others.
             kill_actor(shard._renewed(), no_restart=True, delete_state=delete_state)
 
+    def _durable_spec(self) -> DurableSpec | None:
+        return self._shards[0]._route.durable
+
     def _kill_group(self, kill: Callable[..., None], no_restart: bool, delete_state: bool) -> None:
         if no_restart:
             self.close(delete_state=delete_state)
@@ -212,13 +215,11 @@ class KeyedActors:
         return f"KeyedActors({class_name}, name={self._name!r}, shards={len(self._shards)})"
 
 
-def find_keyed(
-    name: str, namespace: str | None, counts: Mapping[bytes, int] = {}
-) -> KeyedActors | None:
+def find_keyed(name: str, namespace: str | None, counts: dict[bytes, int]) -> KeyedActors | None:
     """Return the KeyedActors with a name, if all its shards are alive.
 
     Args:
-        counts: the known numbers of shards, by the id of the first.
+        counts: caches the number of shards by the id of the first, for further lookups of the name.
     """
     first = named_handle(f"{name}/0", namespace)
     if first is None and namespace is None and is_anonymous(global_state.runtime().job.namespace):
@@ -229,7 +230,10 @@ def find_keyed(
         return None
     found = KeyedActors.__new__(KeyedActors)
     found._name, found._shards, found._handles = name, [first], {}
-    for index in range(1, counts.get(first._actor_id) or wait_for_shard(_ask_count(first))):
+    count = counts.get(first._actor_id) or wait_for_shard(_ask_count(first))
+    counts.clear()
+    counts[first._actor_id] = count
+    for index in range(1, count):
         if (shard := named_handle(f"{name}/{index}", namespace)) is None:
             return None
         found._shards.append(shard)

@@ -157,6 +157,13 @@ class TurnHooks:
     def is_in_call(self) -> bool:
         return self.turn() is not None
 
+    def attempt(self) -> TurnAttempts | None:
+        if (turn := self._caller()) is None:
+            return None
+        if get_ident() == self._thread:
+            return self.attempts_of(turn)
+        return turn.attempts or self._new_attempts(turn)  # A thread must not replace the turn's.
+
     def is_recording(self) -> bool:
         return False
 

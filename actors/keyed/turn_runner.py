@@ -243,7 +243,10 @@ class TurnRunner:
                 call.items = None
             if encoded is None and (effects := turn.effects) is not None and not turn.deletes:
                 left = sum(number not in effects.held for _target, number in effects.numbers)
-                steps = turn.attempts.running.count_steps() if turn.attempts else 0
+                steps = 0
+                if turn.attempts is not None:
+                    steps = turn.attempts.running.count_steps()
+                    left = max(0, left - turn.attempts.running.count_queries())
                 warn_of_standing_calls(turn.running.name, left, steps)
             self._apply(turn, encoded)
             turn.may_park = False

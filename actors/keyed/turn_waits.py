@@ -17,6 +17,7 @@ from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import KILL_KEY, WATCH_KEY, key_of, name_of
 from zray.session.reference_counter import RefKey
 
+from .. import current_task
 from ..actor_call import ActorCall
 from ..methods.deadlocks import Deadlocks
 from ..methods.dispatcher import Dispatcher
@@ -71,12 +72,17 @@ class TurnWaits:
         if self.blocked is None or get_ident() != self._thread:
             self._hooks.release_now(ref_keys)
 
+    def pause(self, duration_s: float) -> bool:
+        return self.suspend(bool, duration_s, (), True, is_for_shard=True)
+
     def suspend(
         self,
         is_ready: Callable[[], bool],
         timeout_s: float | None,
         ref_keys: Collection[RefKey],
         needs_all: bool,
+        *,
+        is_for_shard: bool = False,
     ) -> bool:
         turn = self._fibers.turn
         if turn is None or not turn.may_park or not self._may_park_here(turn, ref_keys):
@@ -84,7 +90,7 @@ class TurnWaits:
             return False
         self._hooks.release(turn, ref_keys)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        mode = Mode.OPEN if turn.is_at_yield else self._begin(turn, ref_keys)
+        mode = Mode.OPEN if turn.is_at_yield else self._begin(turn, ref_keys, is_for_shard)
         try:
             if mode is Mode.BLOCKING:
                 self._block(turn, is_ready, timeout_s, ref_keys, needs_all)
@@ -114,7 +120,7 @@ class TurnWaits:
             is_sibling = any(each.class_name == self._instance.class_name for each in routes)
             return is_sibling or any(self._calls_to_keys(turn, awaited))
 
-    def _begin(self, turn: Turn, ref_keys: Collection[RefKey]) -> Mode:
+    def _begin(self, turn: Turn, ref_keys: Collection[RefKey], is_for_shard: bool) -> Mode:
         if self.interleaving.option:
             return Mode.OPEN
         with self._runtime.lock:
@@ -122,7 +128,10 @@ class TurnWaits:
             own = {key for _number, key in self._calls_to_keys(turn, ref_keys)}
             called = {*self._called_in_shards(ref_keys)}
             mode = self.interleaving.begin(
-                turn, own, is_for_key=bool(own or called), is_for_shard=None in called
+                turn,
+                own,
+                is_for_key=bool(own or called),
+                is_for_shard=is_for_shard or None in called,
             )
         if mode is Mode.OPEN:
             return mode
@@ -261,6 +270,7 @@ class TurnWaits:
     def check_wait(
         self, ref_keys: Collection[RefKey], timeout_s: float | None, needed: int | None = None
     ) -> None:
+        current_task.raise_if_stop_due()
         spare = 0 if needed is None else len(ref_keys) - needed
         calls, turn = self._check_cycle(ref_keys, timeout_s, spare), self._fibers.turn
         if self.interleaving.option is False and turn is not None and len(calls) > spare:

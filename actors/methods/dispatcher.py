@@ -419,8 +419,10 @@ class Dispatcher:
                 if call is None:
                     continue
                 if (execution := call.execution) is not None and call.is_cancelled:
+                    is_late = not is_implicit and execution.abandoned_at <= _now()
+                    execution.is_stop_due = is_late
                     execution.cancel(number)  # A serial actor's next call reuses the execution.
-                    execution.cancel_task(partial(_confirm_cancellation, call))
+                    execution.cancel_task(partial(_confirm_cancellation, call, is_late))
                 elif execution is not None:
                     execution.abandoned_at = 0.0
             if call.is_answered:
@@ -473,6 +475,9 @@ class Dispatcher:
         return calls + self.context.queue.calls()
 
 
-def _confirm_cancellation(call: ActorCall) -> bool:
+def _confirm_cancellation(call: ActorCall, is_late: bool) -> bool:
     call.is_revocable = False
+    if is_late and call.execution is not None:  # A blocking wait may have raised meanwhile.
+        is_due, call.execution.is_stop_due = call.execution.is_stop_due, False
+        return is_due
     return call.is_cancelled

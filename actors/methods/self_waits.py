@@ -57,6 +57,7 @@ class SelfWaits:
         self, ref_keys: Collection[RefKey], timeout_s: float | None, needed: int | None = None
     ) -> None:
         """Raise if a thread would wait in vain for `needed` of these keys, by default for all."""
+        current_task.raise_if_stop_due()
         spare = 0 if needed is None else len(ref_keys) - needed
         self._check(ref_keys, timeout_s, spare, is_blocking=True)
 

@@ -6,6 +6,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Generator
+from threading import get_ident
 from typing import Any
 
 from zray import errors
@@ -13,7 +14,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.journal.checkpoints import AttemptRecord
 from zray.journal.journal_reader import ATTEMPT
 from zray.protocol.ids import number_of, owner_of
-from zray.protocol.method_names import MethodField, key_of, name_of
+from zray.protocol.method_names import MethodField, is_system, key_of, name_of, public_name
 from zray.protocol.packing import packb
 from zray.session.routes import ActorRoute
 
@@ -22,6 +23,7 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..generators import iterator_of
 from ..method_warnings import warn_once
+from ..methods.batches import members_of
 from ..methods.instance import Instance
 from ..multiple_returns import snapshot_of
 from ..values import is_for_gateway
@@ -30,6 +32,7 @@ from .attempts import (
     LOST_RESULT,
     NEW_CALL,
     POISON_CRASHES,
+    QUERY,
     REFUSED,
     Attempts,
     AttemptTable,
@@ -95,9 +98,9 @@ class AttemptLog:
             return self.refusal_error(attempts)
         if attempts.crashes >= POISON_CRASHES:
             attempts.crashes = REFUSED
+            print(error := self._poison_error(attempts), file=sys.stderr)
             if call.target.idempotency_key is None:
                 attempts.forget_values()
-            print(error := self._poison_error(), file=sys.stderr)
             return error
         self.earlier.pop(attempts.call_id, None)
         self.current, self.is_repeat = attempts, True
@@ -133,6 +136,31 @@ class AttemptLog:
     def read(self, name: str, source: Callable[[], Any]) -> Any:
         """Return a value of the running call, which is that of an earlier attempt if it had one."""
         return self.running.read(name, source) if self._log.commits.is_in_call else source()
+
+    # -- The Attempt protocol (zray/client/hooks.py) ---------------------------------------------
+
+    @property
+    def is_stored(self) -> bool:
+        if self.is_repeat or not self.has_caller:
+            return True
+        # Only the calls of a task have tags.
+        keys = (each.target.idempotency_key for each in members_of(self.call))
+        return self.call.client == self._process or any(key and not key.tag for key in keys)
+
+    def note(self, label: str, value: Any) -> None:
+        # Another thread would race with this one to create the attempt.
+        if (attempts := self.running if self._is_own_thread() else self.current) is not None:
+            attempts.note(label, value)
+
+    def noted(self, label: str) -> Any:
+        return None if self.current is None else self.current.notes.get(label)
+
+    def noted_earlier(self, label: str) -> Any:
+        return None if self.current is None else self.current.first_of(label)
+
+    def _is_own_thread(self) -> bool:
+        execution = self.call.execution
+        return execution is not None and execution.thread == get_ident()
 
     # -- Outputs ---------------------------------------------------------------------------------
 
@@ -181,7 +209,10 @@ class AttemptLog:
             target = IN_STEP + packb(step.position) + target
         outputs = self._outputs()
         (checksum, marks, kind), refs = outputs.of_call(arguments, target)
-        call = SentCall(name_of(method), checksum, position, current_task.branch(), marks, kind)
+        name, branch = name_of(method), current_task.branch()
+        if route.is_shard and key_of(method) is None and name != "keys":
+            branch = QUERY
+        call = SentCall(name, checksum, position, branch, marks, kind)
         placed, is_new = attempts.place_call(target, call)
         if not placed:
             self.refuse(attempts.difference())
@@ -282,9 +313,10 @@ class AttemptLog:
     def refusal_error(self, attempts: Attempts) -> errors.CallRecoveryError:
         return self._error(
             f"a repeated attempt of {self.label} has {attempts.refusal}",
-            "The state is that from before the call, but what the call has sent stands. Let outputs"
-            " depend only on the state, the arguments and recorded values: time.time() is recorded,"
-            " and zray.step() records any other, such as datetime.now(), a file or a task's result",
+            attempts,
+            "Let outputs depend only on the state, the arguments and recorded values: time.time()"
+            " is recorded, and zray.step() records any other, such as datetime.now(), a file or a"
+            " task's result",
         )
 
     # -- Failures --------------------------------------------------------------------------------
@@ -303,20 +335,26 @@ class AttemptLog:
         self._write(attempts)
         return attempts.failures
 
-    def _poison_error(self) -> errors.CallRecoveryError:
+    def _poison_error(self, attempts: Attempts) -> errors.CallRecoveryError:
         return self._error(
             f"its call {self._log.commits.completed + 1}, of {self.label}, has killed"
             f" {POISON_CRASHES} incarnations",
-            "The state is that from before the call, but what the call has sent stands."
-            " The worker's log may say why it has died",
+            attempts,
+            "The worker's log may say why it has died",
         )
 
     @property
     def label(self) -> str:
-        return f"{self._instance.class_name}.{self.call.target.name or '__init__'}"
+        name, class_name = self.call.target.name or "__init__", self._instance.class_name
+        return f"{public_name(name)} of {class_name}" if is_system(name) else f"{class_name}.{name}"
 
-    def _error(self, reason: str, advice: str) -> errors.CallRecoveryError:
-        text = f"{self._instance.description} fails one call and goes on: {reason}. {advice}"
+    def _error(self, reason: str, attempts: Attempts, advice: str) -> errors.CallRecoveryError:
+        outputs = attempts.standing_outputs()
+        standing = f": {outputs}" if outputs else ""
+        text = (
+            f"{self._instance.description} fails one call and goes on: {reason}. The state is that"
+            f" from before the call, but what the call has sent stands{standing}. {advice}"
+        )
         return errors.CallRecoveryError(text, actor_id=self._instance.actor.hex(), reason=reason)
 
     # -- The journal -----------------------------------------------------------------------------

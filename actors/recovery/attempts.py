@@ -14,8 +14,8 @@ method and arguments, and so gets that call's reply.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple
@@ -25,7 +25,7 @@ from msgspec import Struct
 from zray.compat.legacy_calls import RETIRED_CALL
 from zray.journal.checkpoints import AttemptRecord
 from zray.protocol import knobs
-from zray.protocol.method_names import idempotency_bytes_of
+from zray.protocol.method_names import idempotency_bytes_of, public_name
 from zray.protocol.specs import OLD_CHECKSUMS
 
 from ..actor_call import ActorCall
@@ -55,6 +55,9 @@ NEW_CALL = "a new call"
 """Marks a record after which the id belongs to another call of a retried task."""
 IN_STEP = b"\xc1step\xc1"
 """Begins the name of the sequence of a step's calls, which a repeat need not make."""
+QUERY = -1
+"""The branch of zray's own query to a shard, as in get_actor(). A query has no effect, so a repeat
+may add it or leave it out."""
 _DRIFT_S = 1.0
 """Monotonic clocks whose epochs are this close are taken to be the same clock."""
 
@@ -118,6 +121,11 @@ def _names_of(call: SentCall) -> list[tuple[Any, ...]]:
     return [*((*name, (*call.marks,)) for name in names if call.marks), *names]
 
 
+def _call_of(index: int, entry: Sequence[Any]) -> SentCall:
+    method, checksum, *stored = entry
+    return SentCall(method, checksum, *stored or [~index])  # Release 0.3 kept the order.
+
+
 def _item_of(entry: Any) -> SentItem:
     return SentItem(entry) if type(entry) is int else SentItem(*entry)
 
@@ -131,15 +139,22 @@ class _EarlierCalls:
         self._positions = defaultdict[tuple[Any, ...], deque[int]](deque)
         """By each of _names_of()."""
         self.marks: dict[int, Sequence[Mark]] = {}
-        for index, (method, checksum, *stored) in enumerate(entries):
-            call = SentCall(method, checksum, *stored or [~index])  # Release 0.3 kept the order.
+        self._queries: set[int] = set()
+        for index, entry in enumerate(entries):
+            call = _call_of(index, entry)
             for name in _names_of(call):
                 self._positions[name].append(call.position)
-            self.missing[call.position], self.marks[call.position] = method, call.marks
+            self.missing[call.position], self.marks[call.position] = call.method, call.marks
+            if call.branch == QUERY:
+                self._queries.add(call.position)
         self.is_of_old_release = any(each < 0 for each in self.missing)
         self._used, self._count = {*self.missing}, 0
         self._spare: list[int] = []
         """The unused positions that repeated calls have left."""
+
+    def left_out(self) -> Iterator[str]:
+        """Yield the methods of the program's own calls among the missing ones."""
+        return (method for each, method in self.missing.items() if each not in self._queries)
 
     def _find(self, call: SentCall) -> int | None:
         for name in _names_of(call):
@@ -160,7 +175,11 @@ class _EarlierCalls:
         """Return a position for a new call, or None if it takes the place of an earlier one."""
         if call.position not in self._used and ~self._count not in self.missing:
             return call.position
-        return self._spare[-1] if self._spare and not self.missing else None
+        if call.branch != QUERY and any(self.left_out()):
+            return None
+        if self._spare:
+            return self._spare[-1]
+        return None if self.is_of_old_release else max(self._used) + 1  # A query has shifted it.
 
     def take(self, call: SentCall, position: int) -> None:
         """Note that a call has been submitted at the position that one of those has returned."""
@@ -168,8 +187,10 @@ class _EarlierCalls:
             del self.missing[earlier]
             if call.position not in self._used and position != call.position:
                 self._spare.append(call.position)
-        elif position != call.position:
-            self._spare.pop()
+        else:
+            if self._spare and position == self._spare[-1]:
+                self._spare.pop()
+            self._used.add(position)
         self._count += 1
 
 
@@ -179,6 +200,7 @@ class Attempts:
     __slots__ = (
         *("_difference", "_earlier", "_offsets", "_positions", "_sequences", "call_id", "crashes"),
         *("_steps", "failures", "origin", "outputs", "unlogged", "written_at"),
+        *("_unlogged_notes", "notes"),
     )
 
     def __init__(self, call_id: int) -> None:
@@ -199,11 +221,14 @@ class Attempts:
         self._offsets: dict[str, Any] = {}
         """The amount that is added to each SteadyClock, so that it continues the recorded one."""
         self._steps: StepTable | None = None
+        self.notes: dict[str, Any] = {}
+        """The last value of each note of the running attempt."""
+        self._unlogged_notes: list[tuple[str, Any]] = []
 
     def begin_repeat(self) -> None:
         """Start an attempt that must repeat the outputs of the earlier ones."""
         self._positions, self._difference, self._offsets = {}, "", {}
-        self.outputs = None
+        self.outputs, self.notes, self._unlogged_notes = None, {}, []
         self._earlier = {name: _EarlierCalls(calls) for name, calls in self._calls().items()}
         self.rewind_steps()
 
@@ -278,6 +303,12 @@ class Attempts:
             sequence.append(None)
             self.unlogged.append((name, None))
 
+    def note(self, name: str, value: Any) -> None:
+        """Keep a value that is not worth a record of its own. The next record has the first one."""
+        if name not in self.notes:
+            self._unlogged_notes.append((name, value))
+        self.notes[name] = value
+
     def first_of(self, name: str) -> Any:
         return next(iter(self._sequences.get(name, ())), None)
 
@@ -304,9 +335,10 @@ class Attempts:
             return position, False
         if (position := earlier.free_position(call)) is not None:
             return position, True
-        methods = [*earlier.missing.values()] or [call.method]
-        how = "with other arguments" if call.method in methods else f"in place of {methods[0]}"
-        self._difference = self._difference or f"called {call.method} {how}"
+        name = public_name(call.method)
+        names = [*map(public_name, earlier.left_out())] or [name]
+        how = "with other arguments" if name in names else f"in place of {names[0]}"
+        self._difference = self._difference or f"called {name} {how}"
         return 0, True
 
     def kind_of_checksums(self) -> int | None:
@@ -325,9 +357,25 @@ class Attempts:
         """Return whether release 0.3 has recorded the calls to an actor."""
         return target in self._earlier and self._earlier[target].is_of_old_release
 
+    def _sent_methods(self) -> list[str]:
+        """Return the method of each of the program's calls that has left in any attempt."""
+        calls = (_call_of(*each) for calls in self._calls().values() for each in enumerate(calls))
+        return [public_name(each.method) for each in calls if each.branch != QUERY]
+
     def count_calls(self) -> int:
-        """Return the number of calls that have left in any attempt."""
-        return sum(map(len, self._calls().values()))
+        return len(self._sent_methods())
+
+    def count_queries(self) -> int:
+        return sum(map(len, self._calls().values())) - self.count_calls()
+
+    def standing_outputs(self) -> str:
+        """Describe the calls that have left and the steps that have begun, or return ""."""
+        calls = (f"a call of {each}" for each in self._sent_methods())
+        steps = (f"the step {each.name}" for each in self.steps.starts.values())
+        counts = Counter((*calls, *steps)).items()
+        return ", ".join(
+            each if count == 1 else f"{each} ({count} times)" for each, count in counts
+        )
 
     def count_steps(self) -> int:
         return len(self.steps.starts)
@@ -380,8 +428,8 @@ class Attempts:
     def unrepeated_call(self) -> str:
         """Describe a call or a step that only an earlier attempt has made so far, or return ""."""
         for target, each in self._earlier.items():
-            if each.missing and not target.startswith(IN_STEP):
-                return f"a call of {next(iter(each.missing.values()))}"
+            if (method := next(each.left_out(), "")) and not target.startswith(IN_STEP):
+                return f"a call of {public_name(method)}"
         name = self.steps.left_out() if _STEPS in self._sequences else ""
         return name and f"the step {name}"
 
@@ -414,6 +462,8 @@ class Attempts:
 
     def take_record(self, now: float) -> AttemptRecord:
         """Return what the journal lacks."""
+        while self._unlogged_notes:
+            self._add(*self._unlogged_notes.pop())
         entries, self.unlogged, self.written_at = self.unlogged, [], now
         return AttemptRecord(self.call_id, now, self.crashes, self.failures, entries, self.origin)
 

@@ -44,6 +44,7 @@ class Cancellations:
 
     def outlive_caller(self, instance: Instance, call: ActorCall) -> None:
         """Let a running call finish, whatever happens to its caller (any thread)."""
+        current_task.raise_if_stop_due()
         if call.outlives_caller or (running := call.execution) is None:
             return
         with instance.lock:

@@ -5,7 +5,8 @@ progress. The arrival of a call would not do: a busy worker reads its sockets on
 The node decides which of these waits are stalls (brokers/state_api/stalled_actors.py).
 
 The worker also reports by itself the stalls that may be deadlocks, which the node then examines
-(brokers/state_api/stall_warnings.py). A timer finds them, so calls pay nothing.
+(brokers/state_api/stall_warnings.py). A timer finds them, so calls pay nothing. The same timer
+finds the methods that run on long after their deadlines.
 """
 
 from __future__ import annotations
@@ -15,15 +16,20 @@ import reprlib
 import time
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import cached_property
 
 from zray.client.debug_state import ROWS_MAX
+from zray.errors import OptionError
 from zray.protocol import knobs, messages
+from zray.protocol.deadlines import local_time, slack_of
 from zray.protocol.ids import object_id
+from zray.protocol.limits import STALL_S
 from zray.protocol.rows import BlockedCall, QueueWait
 from zray.serialization.routing_keys import unpack_key
 
 from ..actor_call import ActorCall
 from ..lifecycle.actor_executor import ActorExecutor
+from ..method_warnings import warn_once
 from ..methods.awaited_calls import other_stacks
 from ..methods.batches import members_of
 from ..methods.executor import CallQueue, RunningCall
@@ -59,16 +65,43 @@ class StallWatch:
     def _tick(self) -> None:
         now, calls = time.monotonic(), list[BlockedCall]()
         try:
-            calls = self._blocked(self._due(now), now)
+            instances = list(self._actors.instances.values())
+            running = [call for each in instances for call in each.executor.running(each)]
+            self._warn_of_overruns(running, now)
+            calls = self._blocked(self._due(running, now), now)
         except Exception:  # Running code changes the stacks, and the I/O thread must survive.
             logging.getLogger("zray").debug("the search for stalls has failed", exc_info=True)
         if calls:
             self._runtime.sender.notify(messages.CallsBlocked(calls))
         self.start()
 
-    def _due(self, now: float) -> list[RunningCall]:
-        instances = list(self._actors.instances.values())
-        running = (call for each in instances for call in each.executor.running(each))
+    def _warn_of_overruns(self, running: list[RunningCall], now: float) -> None:
+        """Warn of the methods that no deadline stops, and that are far beyond theirs."""
+        for each in running:
+            call, node = each.call, self._runtime.connection.node
+            if call.deadline is None or not call.outlives_caller or call.is_cancelled:
+                continue
+            deadline_at = local_time(call.deadline, node, call.since or each.started_at)
+            if each.execution.abandoned_at:  # Without the caller's notice, it may be one-way.
+                deadline_at += slack_of(call.deadline)
+            if now > deadline_at and now - deadline_at >= self._stall_s > 0:
+                warn_once(
+                    f"{each.name} is still running {self._stall_s:g} s after its deadline. A method"
+                    " that has called a journaled actor or begun a step runs to its end: stop it"
+                    " with zray.cancel(), or give its wait a timeout of its own"
+                )
+
+    @cached_property
+    def _stall_s(self) -> float:
+        from zray.launch.config import stall_threshold_s  # Few workers need it.
+
+        try:
+            return stall_threshold_s()
+        except OptionError as error:
+            warn_once(f"this worker uses the default of stall_s: {error}")
+            return STALL_S
+
+    def _due(self, running: list[RunningCall], now: float) -> list[RunningCall]:
         old = {id_of(each.call): each for each in running if 0 < each.started_at < now - _OLD_S}
         due_at = self._due_at = {each: self._due_at.get(each, 0.0) for each in old}
         return [old[each] for each in sorted(old, key=due_at.__getitem__) if due_at[each] <= now]

@@ -3,12 +3,15 @@
 import asyncio
 import io
 import itertools
+import time
 from contextlib import redirect_stderr
 
 import pytest
 
 import zray
 from tests.cluster.durable_methods import ASYNC, PLAIN, World, create, get
+from tests.cluster.programs import echo
+from tests.printed import printed
 from tests.waiting import wait_until
 from zray.errors import DeadlineExceededError, TaskCancelledError
 
@@ -126,3 +129,72 @@ def test_a_stream_runs_on_unless_it_is_long(kind, length, crashes, world):
         world.mark("expired")
         assert get(actor.read.remote()) == (["end"] if length else [])
         wait_until(lambda: length or stderr.getvalue().count("has stopped at a yield"))
+
+
+@pytest.mark.parametrize("kind", ["replay", "state", "shared", "key", "async state", "async key"])
+@pytest.mark.parametrize("polled", ["journaled actor", "task", "step"])
+@pytest.mark.any_driver
+def test_a_cancellation_after_the_deadline_stops_a_polling_method(kind, polled, world):
+    def body(self, stock):  # It never awaits, even in an async method.
+        zray.get(stock.add.remote(0))
+        polls = {
+            "journaled actor": lambda: zray.get(stock.read.remote()),
+            "task": lambda: zray.get(echo.remote(None)),
+            "step": lambda: zray.step(time.sleep, 0.01),
+        }
+        try:
+            while True:
+                polls[polled]()
+                if zray.get_runtime_context().is_canceled():
+                    world.mark("late")
+        except (TaskCancelledError, asyncio.CancelledError):
+            self.rows.append(zray.get(stock.add.remote("cleaned up")))
+            raise
+
+    actor, stock = create(kind), create("state")
+    get([actor.read.remote(), stock.read.remote()])
+    ref = actor.run.options(timeout=TIMEOUT_S).remote(body, stock)
+    with pytest.raises(DeadlineExceededError):
+        get(ref)
+    wait_until(lambda: world.has("late"))
+    with redirect_stderr(io.StringIO()) as stderr:
+        zray.cancel(ref)
+        assert get(actor.read.remote()) == ["cleaned up"]
+        wait_until(lambda: stderr.getvalue().count("was cancelled, but its calls"))
+    with pytest.raises(DeadlineExceededError):
+        get(ref)
+
+
+@ASYNC
+def test_another_holder_of_the_reference_stops_an_overdue_async_method(kind, world):
+    async def body(_self, stock):
+        await stock.add.remote(1)
+        await world.reach("never")
+
+    actor, stock = create(kind), create("state")
+    get([actor.read.remote(), stock.read.remote()])
+    ref = actor.run.options(timeout=TIMEOUT_S).remote(body, stock)
+    with pytest.raises(DeadlineExceededError):
+        get(ref)
+    get(zray.remote(lambda refs: zray.cancel(refs[0])).remote([ref]))
+    assert get(actor.read.remote()) == []
+
+
+@pytest.mark.parametrize("kind", ["state", "async key"])
+def test_a_method_that_runs_on_after_its_deadline_gets_one_warning(kind, world):
+    def body(_self, stock, mark):
+        zray.get(stock.add.remote(1))
+        world.block(mark)
+
+    stock, options = create("state"), {"runtime_env": {"env_vars": {"ZRAY_STALL_S": "0.5"}}}
+    late, timely = create(kind, **options), create(kind, **options)
+    get([late.read.remote(), timely.read.remote(), stock.read.remote()])
+    with printed() as output:
+        in_time = timely.run.options(timeout=600, name="timely").remote(body, stock, "end")
+        ref = late.run.options(timeout=TIMEOUT_S, name="late").remote(body, stock, "end")
+        with pytest.raises(DeadlineExceededError):
+            get(ref)
+        wait_until(lambda: "late is still running 0.5 s after its deadline" in output(), 30)
+        world.mark("end")
+        get([in_time, late.read.remote()])
+        assert output().count("is still running") == 1

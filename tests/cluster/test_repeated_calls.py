@@ -10,6 +10,7 @@ import uuid
 import pytest
 
 import zray
+from tests.cluster.durable_methods import Runner, World, create
 from tests.waiting import wait_until
 from zray.errors import CallRecoveryError, ReplayError
 
@@ -239,3 +240,39 @@ def test_an_actor_is_ready_while_its_last_call_waits_for_one_that_comes_later(re
     assert get(order.__ray_ready__.remote())
     stock = create("stock")
     assert get(order.read.remote()) == get(stock.read.remote()) == ["released"]
+
+
+@pytest.mark.parametrize("kind", ["replay", "state", "key"])
+def test_a_failed_repeat_names_only_the_programs_calls_and_steps(kind, tmp_path):
+    def body(_self, name, world):
+        if not world.has("crashed"):
+            keys = zray.get_actor(name)
+            zray.get([keys["a"].add.remote(1), keys["b"].add.remote(1)])
+            keys.delete("b")
+            zray.step(world.ask, "price")
+        world.crash()
+
+    name = uuid.uuid4().hex
+    _keys = zray.KeyedActors(Runner, name=name, shards=1)
+    with pytest.raises(CallRecoveryError, match="left out a call of add") as raised:
+        get(create(kind).run.remote(body, name, World(tmp_path)))
+    standing = "a call of add (2 times), a call of KeyedActors.delete(), the step World.ask."
+    assert f"stands: {standing}" in str(raised.value)
+    assert "shard_count" not in str(raised.value)
+
+
+@pytest.mark.parametrize("kind", ["state", "key"])
+@pytest.mark.parametrize("looks_up_first", [True, False])
+def test_a_repeat_may_add_or_leave_out_a_lookup(kind, looks_up_first, tmp_path):
+    def body(_self, keys, name, world):
+        if world.has("crashed") != looks_up_first:  # A global may cache the result.
+            keys = zray.get_actor(name)
+        zray.get(keys["a"].add.remote(1))
+        listed = keys.keys()
+        world.crash()
+        return listed, keys.keys()
+
+    name = uuid.uuid4().hex
+    keys = zray.KeyedActors(Runner, name=name, shards=1)
+    assert get(create(kind).run.remote(body, keys, name, World(tmp_path))) == (["a"], ["a"])
+    assert get(keys["a"].read.remote()) == [1]

@@ -13,6 +13,7 @@ from tests.mutants.fast_paths import SHORT_WAYS
 from tests.mutants.fault import Fault
 from tests.mutants.fingerprints import FINGERPRINTS
 from tests.mutants.journal_safety import JOURNAL_SAFETY
+from tests.mutants.lookups import LOOKUPS
 from tests.mutants.months import MONTHS
 from tests.mutants.plain_python import PLAIN_PYTHON
 from tests.mutants.raft import VOTERS
@@ -288,6 +289,7 @@ FAULTS = (
     *TRANSFERS,
     *RETENTION,
     *MONTHS,
+    *LOOKUPS,
     *PLAIN_PYTHON,
     *ADDRESSES,
     *STEPS,

@@ -3,6 +3,7 @@
 handle.py           ActorHandle and ActorMethod
 special_methods.py  remote calls of special methods such as __len__
 durable.py          creates durable actors
+lookup.py           lets get_actor() wait for a durable actor that will come back
 remote_durable.py   finds the durable directories of other machines
 delegation.py       tasks that act on behalf of a remote driver
 kill.py             zray.kill()
@@ -241,6 +242,8 @@ class ActorClass(CalledWithOptions):
         ):
             runtime = self._prepare()
         options = self._options
+        if options.durable:
+            before_durable_creation(runtime, options)
         if type(options.durable) is str and runtime.is_remote_driver:
             running = options.get_if_exists and named_handle(options.name or "", options.namespace)
             if isinstance(running, ActorHandle):
@@ -439,6 +442,14 @@ class Actor:
     def options(cls, **options: Any) -> ActorClass:
         """Return an actor class for this class with other options."""
         return actor_class(cls).options(**options)
+
+
+def before_durable_creation(runtime: CoreWorker, options: ActorOptions) -> None:
+    recorder = runtime.hooks.recorder
+    if recorder is not None and (attempt := recorder.attempt()) is not None:
+        from zray.actor import lookup  # Only a journaled actor needs it.
+
+        lookup.before_creation(runtime, attempt, options.name or "", options.namespace)
 
 
 def actor_class(cls: type[Actor], options: ActorOptions | None = None) -> ActorClass:

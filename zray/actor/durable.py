@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from zray import errors
-from zray.actor import remote_durable
+from zray.actor import lookup, remote_durable
 from zray.client.core_worker import CoreWorker
 from zray.host.node_directory import UNPACKED_FILES
 from zray.journal import durable_directory
@@ -31,6 +31,7 @@ def create(
     """Do as ActorClient.create() does, for a durable actor."""
     if isinstance(options.durable, str):
         durable, node = _locate(runtime, options, options.durable, spec.namespace, spec.name or "")
+        lookup.link_directory(runtime, durable)
         if spec.where is None and spec.isolation == "process":
             # A preference suffices, because a machine without the directory passes the actor on.
             spec = replace(spec, where=["DEFAULT", node, True, {}])

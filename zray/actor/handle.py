@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.actor.special_methods import SHADOWED, with_special_methods
 from zray.client import global_state
-from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
 from zray.client.method_signature import ANY, check_arguments, positional_range
 from zray.client.name_lookup import find_actor
@@ -26,7 +25,7 @@ from zray.protocol.deadlines import Deadline
 from zray.protocol.method_names import MethodField
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.sizes import check_option_size
-from zray.protocol.specs import MethodSpec
+from zray.protocol.specs import DurableSpec, MethodSpec
 from zray.refs import ObjectRef, restore
 from zray.remote_function import (
     REFUSALS,
@@ -48,6 +47,13 @@ _SYSTEM_METHODS: dict[str, MethodSpec] = {
 }
 """The methods that every actor has. They wait for __init__, call a function with the instance, and
 exit gracefully."""
+_KEPT_OVERRIDES = dict.fromkeys(("key", "dynamic", "only", "retries"), "") | {
+    "name": "name",
+    "backlog": "_generator_backpressure_num_objects",
+    "retry": "retry_exceptions",
+    "any attempt": "any_attempt",
+}
+"""The parts of a method field that a further .options() keeps, unless it gives this option."""
 _SHARD_TIMEOUT_S = 86400.0
 
 
@@ -284,16 +290,22 @@ class ActorMethod(CalledWithOptions):
             self._returns if parsed.num_returns is None else returns_of(parsed.num_returns, None)
         )
         retries = self._retries if parsed.max_task_retries is None else parsed.max_task_retries
-        schedule = parsed.after, parsed.every
-        overrides: dict[str, Any] = {}
-        if (key := self._key) is not None:
-            overrides["key"] = key
+        after_s, every_s = self._schedule or (None, None)
+        schedule = (
+            after_s if parsed.after is None else parsed.after,
+            every_s if parsed.every is None else parsed.every,
+        )
+        earlier = method_names.options_of(self._call_name)
+        kept = (name for name, option in _KEPT_OVERRIDES.items() if option not in options)
+        overrides = {name: earlier[name] for name in kept if name in earlier}
         if parsed.name is not None:
             overrides["name"] = parsed.name
-        if parsed.num_returns == "dynamic":
-            overrides["dynamic"] = True
-        if parsed.num_returns is not None and (parsed.num_returns == 1) != (self._returns == 1):
-            overrides["only"] = parsed.num_returns == 1  # This matters only for generators.
+        if parsed.num_returns is not None:
+            was_dynamic = overrides.pop("dynamic", False)
+            if parsed.num_returns == "dynamic":
+                overrides["dynamic"] = True
+            if was_dynamic or (parsed.num_returns == 1) != (self._returns == 1):
+                overrides["only"] = parsed.num_returns == 1  # This matters only for generators.
         if options.get("_generator_backpressure_num_objects") is not None:
             overrides["backlog"] = parsed.generator_backlog
         if options.get("retry_exceptions") is not None:
@@ -302,11 +314,6 @@ class ActorMethod(CalledWithOptions):
             overrides["retries"] = retries
         if parsed.any_attempt is not None:
             overrides["any attempt"] = parsed.any_attempt
-        if returns == STREAMING:  # These decide whether the actor sends checksums.
-            earlier = method_names.target_of(self._call_name).options
-            overrides = {
-                x: earlier[x] for x in ("retries", "any attempt") if x in earlier
-            } | overrides
         return ActorMethod(
             self._runtime,
             self._ref,
@@ -317,7 +324,7 @@ class ActorMethod(CalledWithOptions):
             parsed.concurrency_group or self._group,
             self._parameters,
             self._timeout_s if parsed.timeout is None else parsed.timeout,
-            self._schedule if schedule == (None, None) else schedule,
+            None if schedule == (None, None) else schedule,
             overrides,
         )
 
@@ -479,6 +486,9 @@ class ActorHandle:
         return ActorMethod(
             self._runtime, self._ref, self._route, name, 1, 0, "", overrides=overrides
         )
+
+    def _durable_spec(self) -> DurableSpec | None:
+        return self._route.durable
 
     def _renewed(self) -> ActorHandle:
         holder = _current_holder(self._runtime, self._route)

@@ -23,7 +23,7 @@ from zray import errors
 from zray.actors.keyed import database
 from zray.cli.state_files import StoredActor, StoredDirectory, intact_records, is_shard, noting
 from zray.host.fsync import make_directory, sync_directory, write_atomically
-from zray.journal import durable_directory, journal_reader
+from zray.journal import durable_directory, durable_hints, journal_reader
 from zray.journal.cells import DIGESTS, DIGESTS_MAX, DONE, END, START
 from zray.journal.checkpoints import DatabaseVersion
 from zray.journal.durable_journal import DurableJournal, Seal, read_seals
@@ -124,6 +124,7 @@ def salvage(source: StoredDirectory, target: str, last_checkpoint: list[str]) ->
             )
         if not source.is_node:
             _write_manifest(source, partial)
+            durable_hints.copy(source.path, partial)
         sync_directory(partial)
         os.rename(partial, target)
         sync_directory(parent)

@@ -83,6 +83,24 @@ class WaitCheck(Protocol):
         """Raise if an actor's wait for `needed` of these keys, by default all, is a deadlock."""
 
 
+class Attempt(Protocol):
+    """The running attempt of a journaled actor's call."""
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the call is a repeat, a timer, or one that another journal has."""
+        ...
+
+    def note(self, label: str, value: Any) -> None:
+        """Keep plain data for later attempts. It is journaled only along with other entries."""
+
+    def noted(self, label: str) -> Any:
+        """Return the value that this attempt has noted last, or None."""
+
+    def noted_earlier(self, label: str) -> Any:
+        """Return the first value that the journal has from any attempt, or None."""
+
+
 class Recorder(Protocol):
     """Journals what the calls of a recoverable actor learn from other processes.
 
@@ -103,6 +121,9 @@ class Recorder(Protocol):
     def is_in_call(self) -> bool:
         """Return whether the calling thread runs a call, so that it may use observe()."""
         ...
+
+    def attempt(self) -> Attempt | None:
+        """Return the attempt of the call that the calling code or thread belongs to."""
 
     def before_output(self) -> None:
         """Journal the values that the running call has read, before it submits anything."""
@@ -161,6 +182,10 @@ class Turns(Protocol):
         needs_all: bool,
     ) -> bool:
         """Wait for these objects. Return False if the calling thread must block instead."""
+        ...
+
+    def pause(self, duration_s: float) -> bool:
+        """Do as suspend() does for a time, while the shard itself goes on answering."""
         ...
 
     def before_await(self, ref_keys: Collection[RefKey]) -> None:

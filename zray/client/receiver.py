@@ -123,6 +123,11 @@ class Receiver:
         finally:
             self.awaited.pop(thread, None)
 
+    def pause(self, duration_s: float) -> None:
+        """Wait between two lookups of an actor, whose creator may first need the caller's shard."""
+        if self._hooks.turns is None or not self._hooks.turns.pause(duration_s):
+            self.wait_until(bool, duration_s)
+
     def _refuse_reentry(self) -> None:
         """Raise if a finalizer or signal handler would wait for the code that it interrupted."""
         connection = self._connection

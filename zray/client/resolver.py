@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from zray.client.job_state import JobState
 
 _log = logging.getLogger("zray")
-_POLL_MIN_S = 0.02
-_POLL_MAX_S = knobs.tunes(0.5)
+POLL_MIN_S = 0.02
+POLL_MAX_S = knobs.tunes(0.5)
 """The first and the longest pause between two lookups of a name."""
-_WARN_AFTER_S = 10.0
+WARN_AFTER_S = 10.0
 
 
 class Resolver:
@@ -247,7 +247,7 @@ class Resolver:
         self._wakeups.put(None)
 
     def _run(self) -> None:
-        delay_s = _POLL_MIN_S
+        delay_s = POLL_MIN_S
         while not self._has_ended():
             with self._client.lock:
                 waiting = self._submitter.awaiting_lookup()
@@ -255,7 +255,7 @@ class Resolver:
                     self._thread = None
                     return
             timeout_s = delay_s if waiting else None
-            delay_s = min(2 * delay_s, _POLL_MAX_S) if waiting else _POLL_MIN_S
+            delay_s = min(2 * delay_s, POLL_MAX_S) if waiting else POLL_MIN_S
             try:
                 while waiting:  # A loop variable would keep the last route's actor alive.
                     self._serve(waiting.pop(0))
@@ -299,24 +299,30 @@ class Resolver:
         number, since = self._waiting_since.get(route, (0, now))
         if number != oldest:
             self._waiting_since[route] = oldest, now
-        elif now - since > _WARN_AFTER_S:
+        elif now - since > WARN_AFTER_S:
             self._waiting_since[route] = oldest, inf
-            advice = "Start the node with its journal, or give it up with zray.kill(actor)"
-            if route.durable:
-                advice = "Create it again, or delete its state with"
-                advice += " zray.kill(actor, delete_state=True)"
-            _log.warning("zray: calls wait for %s, which is not running. %s", _label(route), advice)
+            assert route.address is not None
+            warn_of_wait(route.address.name, is_durable=bool(route.durable))
 
 
-def _label(route: ActorRoute) -> str:
-    assert route.address is not None
-    return f"{'durable ' if route.durable else ''}actor {route.address.name!r}"
+def warn_of_wait(name: str, *, is_durable: bool) -> None:
+    advice = "Start the node with its journal, or give it up with zray.kill(actor)"
+    if is_durable:
+        advice = "Create it again, or delete its state with zray.kill(actor, delete_state=True)"
+    _log.warning(
+        "zray: calls wait for %s, which is not running. %s", _label(name, is_durable), advice
+    )
+
+
+def _label(name: str, is_durable: bool) -> str:
+    return f"{'durable ' if is_durable else ''}actor {name!r}"
 
 
 def _not_running(route: ActorRoute) -> bytes:
-    reason = "it is not running"
+    assert route.address is not None
+    label, reason = _label(route.address.name, bool(route.durable)), "it is not running"
     advice = "create it again" if route.durable else "call it again when its node is back"
-    return _death(route, f"{_label(route)} can't be called: {reason}; {advice}", reason)
+    return _death(route, f"{label} can't be called: {reason}; {advice}", reason)
 
 
 def _death(route: ActorRoute, text: str, reason: str) -> bytes:

@@ -174,19 +174,21 @@ class TaskClient:
                 outbox.connect(owner, ipc_endpoint(self._connection.directory, owner.hex()))
                 outbox.message(owner, messages.CancelRequest(number, bool(force), bool(recursive)))
             self._sender.flush()
-        elif not self._client.waiter.is_ready(ref.key):
-            self.cancel_number(
-                task_number_of(ref.key), force=force, recursive=recursive, is_implicit=is_implicit
-            )
+        else:
+            self._cancel_own_ref(ref.key, force, recursive, is_implicit)
+
+    def _cancel_own_ref(self, key: int, force: bool, recursive: bool, is_implicit: bool) -> None:
+        number = task_number_of(key)
+        if not self._client.waiter.is_ready(key):
+            self.cancel_number(number, force=force, recursive=recursive, is_implicit=is_implicit)
+        elif not is_implicit and number in self._session.actors.expired:
+            with self._lock:
+                self._session.actors.cancel_expired(number, recursive=recursive)
+            self._sender.flush()
 
     def _on_cancel_request(self, number: int, force: bool, recursive: bool) -> None:
         """Handle another process's cancel request, deferred until this message has been handled."""
-
-        def cancel() -> None:
-            if not self._client.waiter.is_ready(number):
-                self.cancel_number(task_number_of(number), force=force, recursive=recursive)
-
-        self._deferred.add(cancel, returns=0)
+        self._deferred.add(lambda: self._cancel_own_ref(number, force, recursive, False), returns=0)
 
     @interrupt_safe
     def cancel_number(

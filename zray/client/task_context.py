@@ -135,7 +135,7 @@ class Execution:
         "origins",
         *("cancelled", "children", "submitter", "exit_request", "name", "number", "info"),
         *("children_to_cancel", "deadline", "started_at", "task", "thread", "values", "method"),
-        *("abandoned_at", "step", "__weakref__"),
+        *("abandoned_at", "is_stop_due", "step", "__weakref__"),
     )
     children_to_cancel: list[int]
     """The children that had been submitted when the execution was cancelled."""
@@ -157,6 +157,8 @@ class Execution:
         """The time.monotonic() at which the running task or call expires."""
         self.abandoned_at = inf
         """Replaces the deadline of a call that outlives its caller. No other work inherits it."""
+        self.is_stop_due = False
+        """The call was cancelled after its deadline, and its method has not been told yet."""
         self.step: RunningStep | None = None
         """The step whose plain function is running."""
         self.values: list[Any] | None = None

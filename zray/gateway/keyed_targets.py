@@ -46,8 +46,6 @@ def keyed_methods(name: str, namespace: str, counts: dict[bytes, int]) -> dict[s
     """
     if (actors := find_keyed(name, namespace, counts)) is None:
         return None
-    counts.clear()
-    counts[actors._shards[0]._actor_id] = len(actors._shards)
     return {method: KeyedTarget(actors, method) for method in actors._shards[0]._specs}
 
 

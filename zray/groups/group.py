@@ -11,7 +11,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, overload
 
 from zray import errors
-from zray.actor import Actor, ActorClass, ActorHandle, ActorMethod, actor_class, named_handle
+from zray.actor import (
+    Actor,
+    ActorClass,
+    ActorHandle,
+    ActorMethod,
+    actor_class,
+    before_durable_creation,
+    named_handle,
+)
 from zray.actor.kill import kill_actor
 from zray.actor.special_methods import SHADOWED, with_special_methods
 from zray.actor.upgrade import prepare_upgrade
@@ -85,6 +93,10 @@ class ActorGroup:
         runtime.hooks.on_unreplayable()
         coordinator = _start(runtime, cls, _checked_size(size), tuple(args), dict(kwargs or {}))
         self._attach(_membership_of(coordinator, cls._options.name))
+        if (spec := self._durable_spec()) is not None:
+            from zray.actor.lookup import link_directory  # Few groups need it.
+
+            link_directory(runtime, spec)
         if cls._options.lifetime != "detached" and runtime.connection.role == "driver":
             # Durable members write their last checkpoint when this driver exits.
             for member in self._membership.view().members if cls._options.durable else ():
@@ -165,6 +177,10 @@ class ActorGroup:
     def __repr__(self) -> str:
         coordinator, name = self._membership.coordinator, self._membership.name
         return f"{coordinator._class_name}({name or coordinator._actor_id.hex()!r})"
+
+    def _durable_spec(self) -> DurableSpec | None:
+        fields = self._membership.member_fields
+        return DurableSpec(*fields)._replace(name=f"{self._membership.name}/0") if fields else None
 
     def _lifetime_handle(self) -> ActorHandle:
         """Return the actor whose end is the end of the group, for zray.watch()."""
@@ -334,6 +350,8 @@ def _start(
     """Start or find the coordinator, and wait until it has created the members."""
     cls._prepare()  # Raises the errors of the class and its options in the caller.
     options = cls._options
+    if options.durable:
+        before_durable_creation(runtime, options)
     # Every coordinator has a name, by which others find out whether its stored size is garbage.
     name = options.name or f"{cls.__name__}-{os.urandom(8).hex()}"
     namespace = options.namespace or runtime.job.namespace if options.name else _UNNAMED_NAMESPACE

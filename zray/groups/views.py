@@ -185,7 +185,7 @@ class Membership:
                 if not has_warned:
                     has_warned = True
                     _log.warning("zray: a call waits for group %r: %s", self.name, error)
-            self.runtime.receiver.wait_until(bool, _NOTICE_S)
+            self.runtime.receiver.pause(_NOTICE_S)
 
     def _has_reviver(self) -> bool:
         """Return whether the group has durable=True, and no program has killed it."""
@@ -203,7 +203,7 @@ class Membership:
             if found is not None and found._class_name.startswith(GROUP_CLASS_PREFIX):
                 self._attach(found)
                 return True
-            receiver.wait_until(bool, _LOOKUP_PAUSE_S)
+            receiver.pause(_LOOKUP_PAUSE_S)
         knobs.reached("_LOOKUPS_MAX")
         return False
 

@@ -15,6 +15,7 @@ them (brokers/journals/). Start with journal.py.
     lmdb_pages.py         Checksums and reads the pages of a key database without LMDB.
     durable_directory.py  The permissions, file names and locks of a `durable=` directory.
     durable_manifest.py   The manifest of a `durable=` directory.
+    durable_hints.py      The actors that those of a `durable=` directory may wait for.
     durable_files.py      Verifies the files of a durable actor, and opens its journal.
     durable_placement.py  Decides which machine has the `durable=` directory of a remote creator.
     durable_site.py       The stored record of that decision.

@@ -49,6 +49,16 @@ SHARD_CODE = "__zray_code__"
 """A method that only the shards of KeyedActors have, so it identifies their handles."""
 SHARD_SUFFIX = "Shard"
 """The name of a shard's class is that of its keys' class with this suffix."""
+_CAUSES = {
+    DELETE_KEY: "KeyedActors.delete()",
+    KILL_KEY: "zray.kill()",
+    WATCH_KEY: "zray.watch()",
+    UPGRADE: "zray.upgrade()",
+    DISCONNECT_HOOK: DISCONNECT_HOOK,
+    "__zray_timer__": "a timer",
+    "__zray_fire__": "a timer",
+    "__zray_reactivate__": "the activation",
+}
 POSITION_BYTES = 8
 """The position ends a field with an idempotency key. The prefix is the same for all of a parent's
 calls to one method, so neither side packs or parses it for each call."""
@@ -172,6 +182,15 @@ def parse_untrusted(field: Any) -> tuple[str, dict[str, Any]]:
 
 def name_of(field: MethodField) -> str:
     return _parts(field)[0]
+
+
+def is_system(name: str) -> bool:
+    return name.startswith("__zray_")
+
+
+def public_name(name: str) -> str:
+    """Return the name of a method for an error, or what the program has done to cause its call."""
+    return _CAUSES.get(name, "an operation") if is_system(name) else name
 
 
 def group_of(field: MethodField) -> str:

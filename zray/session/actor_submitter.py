@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import filterfalse
 from math import inf
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -80,6 +81,13 @@ _AFTER_ALL = 1 << 30
 _WITH_OBJECTS = bytes([outcome.RECORD])
 
 
+class ExpiredCall(NamedTuple):
+    """A call whose reference has failed at its deadline."""
+
+    process: ProcessId
+    returns: int
+
+
 class ActorSubmitter:
     """The actor calls that this process made. Methods need the session's lock."""
 
@@ -97,6 +105,9 @@ class ActorSubmitter:
         """The errors of calls that are being cancelled at a worker, used if that worker dies."""
         self.cancel_requests: dict[int, messages.Cancel] = {}
         """The CANCEL of each such call. A link that ends may lose it."""
+        self.expired: dict[int, ExpiredCall] = {}
+        """The expired calls to journaled actors, which may run on until they are cancelled."""
+        self._expired_prune_at = 0
         self.superseded: dict[ProcessId, set[int]] = {}
         """For former workers of journaled actors, the calls that no longer count as their reads."""
         self._inheriting: set[ActorId] = set()
@@ -261,6 +272,24 @@ class ActorSubmitter:
             self.cancelled = {n: e for n, e in self.cancelled.items() if n in by_number}
             self.cancel_requests = {n: r for n, r in self.cancel_requests.items() if n in by_number}
         self.cancelled[number] = error
+
+    def on_expired(self, route: ActorRoute, number: int) -> None:
+        """Remember where a call may still run, for as long as it has a reference."""
+        if not route.is_journaled or route.process is None:
+            return
+        if len(self.expired) > self._expired_prune_at:  # Amortized: most have lost it.
+            results = self.references.results
+            self.expired = {
+                each: call
+                for each, call in self.expired.items()
+                if any(return_number(each, index) in results for index in range(call.returns))
+            }
+            self._expired_prune_at = 2 * len(self.expired)
+        self.expired[number] = ExpiredCall(route.process, max(1, route.pending[number].returns))
+
+    def cancel_expired(self, number: int, *, recursive: bool) -> None:
+        if (call := self.expired.pop(number, None)) is not None:
+            self.outbox.call(messages.Cancel(call.process, number, 0, False, recursive, ""))
 
     def cancel_unsent(self, number: int, error: bytes) -> bool:
         """Fail a call that has not been sent yet; return False if there is no such call."""

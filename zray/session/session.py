@@ -314,6 +314,7 @@ class Session:
             # Not recursive: the children have inherited the deadline, unless they must not.
             self.send_cancel(number, force=False, recursive=False, is_implicit=True)
         if route is not None:
+            self.actors.on_expired(route, number)
             self.actors.fail(route, number, error)
         elif (batch := self.tasks.batch_of(number)) is not None:
             self.tasks.fail_item(batch, number - batch.first, error)

@@ -47,6 +47,7 @@ from zray.session.routes import ActorRoute
 
 from ... import current_task
 from ...execution_context import ExecutionContext
+from ..attempt_log import AttemptLog
 from ..call_log import CallLog
 from ..object_archive import Ref
 from ..outgoing_calls import OutgoingCalls
@@ -123,6 +124,10 @@ class InteractionLog:
     def is_in_call(self) -> bool:
         is_running = self._pins.is_replaying or self._log.commits.is_in_call
         return is_running and not self.is_paused and self._is_actor_thread()
+
+    def attempt(self) -> AttemptLog | None:
+        is_in_call = self._log.commits.is_in_call and not current_task.is_background()
+        return self._outgoing.attempts if is_in_call else None
 
     def before_output(self) -> None:
         if self._log.commits.is_in_call and self._is_actor_thread():

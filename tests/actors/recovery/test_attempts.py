@@ -6,7 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zray.actors.recovery.attempts import REFUSED, Attempts, AttemptTable, SentCall, SteadyClock
+from zray.actors.recovery.attempts import (
+    QUERY,
+    REFUSED,
+    Attempts,
+    AttemptTable,
+    SentCall,
+    SteadyClock,
+)
 from zray.journal.checkpoints import AttemptRecord
 
 CALL = 7
@@ -113,3 +120,37 @@ def test_a_monotonic_clock_goes_on_from_its_recorded_value(uptime_s, wall_s, exp
     names = "monotonic in shop", "monotonic in shop", "monotonic in library"
     readings = [repeat.read(name, clock(uptime_s, wall_s)) for name in names]
     assert readings == [1000.0, expected, expected]
+
+
+@given(st.lists(st.lists(st.sampled_from(["query", 0, 1, 2]), max_size=6), min_size=2, max_size=4))
+def test_a_query_is_no_difference_and_never_shares_a_position(runs):
+    attempts, earlier, receiver = Attempts(CALL), [], {}
+    for run in runs:
+        attempts.begin_repeat()
+        for own, ask in enumerate(run, 1):
+            call = SentCall("price", ask, own)
+            call = SentCall("shard_count", 0, own, QUERY) if ask == "query" else call
+            position, is_new = attempts.place_call(b"catalog", call)
+            if not position:
+                assert ask != "query"
+                break
+            assert receiver.setdefault(position, ask) == ask
+            attempts.on_submitted(b"catalog", call, position)
+            if is_new:
+                attempts.add_call(b"catalog", call._replace(position=position))
+        assert "shard_count" not in attempts.difference() + attempts.standing_outputs()
+        asked = [each for each in run if each != "query"]
+        if asked[: len(earlier)] != earlier:
+            return  # The program's own calls differ.
+        assert not attempts.difference()
+        attempts, earlier = after_crash(attempts.snapshot())[CALL], asked
+
+
+def test_a_note_is_journaled_only_with_other_entries():
+    first = Attempts(CALL)
+    first.note("name", 1)
+    first.note("name", 2)
+    assert (first.unlogged, first.notes) == ([], {"name": 2})
+    repeat = after_crash(first.take_record(0.0), first.take_record(0.0))[CALL]
+    repeat.begin_repeat()
+    assert (repeat.first_of("name"), repeat.last_of("name"), repeat.notes) == (1, 1, {})

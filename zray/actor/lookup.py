@@ -1,0 +1,168 @@
+"""Makes the order in which a program creates its durable actors irrelevant to get_actor().
+
+A resumed actor repeats its interrupted calls, fires its timers and sends its stored calls at once.
+No caller could try that work again later, so its lookup of a missing name waits if there is
+evidence that the actor will come back:
+
+- An earlier attempt of the call has found it.
+- The cluster has its state, or the caller's directory, or one that is linked with that. A process
+  links all directories in which it creates or finds actors (zray/journal/durable_hints.py).
+
+A method may create the actor itself if the lookup fails, and would then wait for ever. Such a name
+is recorded as created *on demand*, and no lookup waits for it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from hashlib import blake2b
+from math import inf
+from typing import TYPE_CHECKING, Any, cast
+
+from zray.client import global_state
+from zray.client.hooks import Attempt, Library
+from zray.client.resolver import POLL_MAX_S, POLL_MIN_S, WARN_AFTER_S, warn_of_wait
+from zray.journal import durable_directory, durable_hints
+from zray.protocol import knobs, messages
+from zray.protocol.specs import DurableSpec, is_anonymous
+
+if TYPE_CHECKING:
+    from zray.client.core_worker import CoreWorker
+
+_ON_DEMAND_TABLE = "zray.durable.on-demand"
+_NOT_DURABLE_S = knobs.tunes(10.0)
+"""The time for which a repeat waits for an actor without a stored state, as a stored group does."""
+
+
+class _Directories(Library):
+    """The directories that one session has linked: each with the first, as in a star."""
+
+    def __init__(self) -> None:
+        self.first: DurableSpec | None = None
+        self.tokens: set[str] = set()
+
+
+def _own_directory() -> DurableSpec | None:
+    execution = global_state.execution()
+    spec = execution.info.spec.durable if execution else None
+    return spec if spec and spec.directory else None
+
+
+def _label(name: str, namespace: str | None) -> str:
+    return f"the actor {name!r} in {namespace!r}"
+
+
+def _table(runtime: CoreWorker, operation: str, name: str, *rest: Any) -> Any:
+    key = blake2b(ascii(name).encode(), digest_size=16).digest()
+    return runtime.rpc.request(messages.Kv(operation, [_ON_DEMAND_TABLE, key, *rest]))
+
+
+def _warn_of_lost_hint(error: OSError) -> None:
+    logging.getLogger("zray").warning(
+        "zray: a hint was not stored (%s), so after a restart get_actor() may not know which"
+        " actors to wait for. Free or repair the disk",
+        error,
+    )
+
+
+# -- Evidence ------------------------------------------------------------------------------------
+
+
+def link_directory(runtime: CoreWorker, spec: DurableSpec) -> None:
+    """Link the directory of an actor with the others that this process uses."""
+    known = cast("_Directories", runtime.libraries.setdefault("directories", _Directories()))
+    if not spec.directory or spec.token in known.tokens or not durable_directory.is_visible(spec):
+        return
+    first = _own_directory() or known.first
+    if first is None or not durable_directory.is_visible(first):
+        first = known.first = spec
+    try:
+        if first.token != spec.token:
+            durable_hints.link(first, spec)
+    except OSError as error:
+        _warn_of_lost_hint(error)
+    known.tokens.add(spec.token)
+
+
+def before_creation(runtime: CoreWorker, attempt: Attempt, name: str, space: str | None) -> None:
+    """Record a name as created on demand if the running call has failed to find it."""
+    name = name.removesuffix("/0")  # The first shard stands for its KeyedActors.
+    spaces = None, space, runtime.job.namespace
+    if not any(attempt.noted(_label(name, each)) is False for each in spaces):
+        return
+    if (own := _own_directory()) is None:
+        _table(runtime, "put", name, b"", True)
+        return
+    try:
+        durable_hints.add(own.directory, durable_hints.ON_DEMAND, name)
+    except OSError as error:
+        _warn_of_lost_hint(error)
+
+
+def _is_on_demand(runtime: CoreWorker, name: str) -> bool:
+    if (own := _own_directory()) is None:
+        return _table(runtime, "get", name) is not None
+    return durable_hints.has(own.directory, durable_hints.ON_DEMAND, name)
+
+
+def _find_state(runtime: CoreWorker, name: str, namespace: str | None) -> DurableSpec | None:
+    """Return the spec of a stored actor, or of the first member or shard that has this name."""
+    space = runtime.job.namespace if namespace is None else namespace
+    names, own = (name, f"{name}/0"), _own_directory()
+    for each in durable_hints.linked(own) if own else ():
+        for stored in names:
+            spec = DurableSpec(each.location, space, stored, each.token)
+            if found := durable_directory.find_state(spec):
+                return found
+    in_cluster = [DurableSpec("", space, each, "") for each in names]
+    if namespace is None and is_anonymous(space):  # find_keyed() looks there too.
+        in_cluster.append(DurableSpec("", "default", f"{name}/0", ""))
+    return next((each for each in in_cluster if _has_state(runtime, each)), None)
+
+
+def _has_state(runtime: CoreWorker, spec: DurableSpec) -> bool:
+    if spec.directory:
+        return not durable_directory.is_deleted(spec)
+    return runtime.actors.resolver.is_in_catalog(spec.address)
+
+
+# -- The lookup ----------------------------------------------------------------------------------
+
+
+def find_for_call(
+    runtime: CoreWorker, attempt: Attempt, name: str, namespace: str | None, find: Callable[[], Any]
+) -> Any:
+    """Return find() for a call of a journaled actor, after a wait if the actor will come back."""
+    label = _label(name, namespace)
+    # If this attempt has asked before, the actor has not just been late.
+    if (found := find()) is None and attempt.is_stored and attempt.noted(label) is None:
+        earlier = attempt.noted_earlier(label)
+        if earlier is not False:
+            spec = None if earlier in (None, True) else DurableSpec(*earlier)
+            spec = spec or _find_state(runtime, name, namespace)
+            if (spec or earlier) and not _is_on_demand(runtime, name):
+                found = _wait(runtime, name, spec, find)
+    spec = None if found is None else found._durable_spec()
+    attempt.note(label, found is not None if spec is None else [*spec])
+    if spec is not None:
+        link_directory(runtime, spec)
+    return found
+
+
+def _wait(runtime: CoreWorker, name: str, spec: DurableSpec | None, find: Callable[[], Any]) -> Any:
+    """Poll until the actor runs. Return None if it never will, or if the call is cancelled."""
+    # The clock of a journaled call would record each reading, and repeat those of other attempts.
+    waited_s, warn_at, pause_s = 0.0, WARN_AFTER_S, POLL_MIN_S
+    execution = global_state.execution()
+    while _has_state(runtime, spec) if spec else waited_s < _NOT_DURABLE_S:
+        if execution is not None and execution.is_cancelled:
+            break
+        if spec and waited_s > warn_at:
+            warn_at = inf
+            warn_of_wait(name, is_durable=True)
+        runtime.receiver.pause(pause_s)
+        if (found := find()) is not None:
+            return found
+        waited_s, pause_s = waited_s + pause_s, min(2 * pause_s, POLL_MAX_S)
+    return None
