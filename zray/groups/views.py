@@ -21,7 +21,7 @@ from zray.protocol.addresses import DURABLE, Address
 from zray.protocol.end_reasons import ANY_END
 from zray.protocol.limits import RELEASE_DELAY_S
 from zray.protocol.purposes import Purpose
-from zray.protocol.specs import GROUP_CLASS_PREFIX
+from zray.protocol.specs import GROUP_CLASS_PREFIX, is_anonymous
 from zray.refs import ObjectRef
 from zray.serialization import bindings, earlier_run
 from zray.session.routes import RESTARTING
@@ -198,8 +198,12 @@ class Membership:
         """Attach to the group that has this name now, and return whether there is one."""
         route, receiver = self.coordinator._route, self.runtime.receiver
         namespace, name = route.name or (None, self.name or "")  # Release 0.2 stored no namespace.
+        # A key loads its state after the resume, and cannot tell the namespace of an earlier run.
+        may_be_outdated = self._is_stored and self._is_durable and is_anonymous(namespace or "")
         for _attempt in range(attempts):
             found = named_handle(name, namespace)
+            if found is None and may_be_outdated:
+                found = named_handle(name, None)
             if found is not None and found._class_name.startswith(GROUP_CLASS_PREFIX):
                 self._attach(found)
                 return True

@@ -256,3 +256,39 @@ def test_a_repeat_waits_for_an_actor_without_a_state_for_a_time(place):
     ]
     for run in ("first", "second"):
         place.drive(program, run, "key", "plain", "repeat", "same")
+
+
+STORED_GROUP = """
+class Order:
+    left = None
+
+    def __init__(self, _key):
+        pass
+
+    def keep(self, shows):
+        self.shows = shows
+        self.timer = zray.get_runtime_context().current_actor.tick.options(every=0.05).remote()
+
+    def tick(self):
+        if not is_first() and self.left is None:
+            mark("looking")
+            self.left = zray.get(self.shows[0].take.remote(4))
+
+    def read(self):
+        return self.left
+
+orders = create(Order, "orders", "key", own)
+if run == "second":
+    reach("looking")
+    create(Order, "orders", "key", own)  # Its shards must answer meanwhile.
+shows = create(Show, "shows", "group", own)
+if run == "first":
+    zray.get(orders["hamlet"].keep.remote(shows))
+else:
+    assert zray.get(orders["hamlet"].read.remote()) == 6
+"""
+
+
+def test_a_key_reaches_its_stored_group_in_a_later_run(place):
+    for run in ("first", "second"):
+        place.drive(PRELUDE + STORED_GROUP, run, "key", "group", "", "same")
