@@ -119,6 +119,28 @@ def test_a_worker_gets_the_changes_of_the_driver_and_warns_of_a_conflict(place, 
     assert "both changed the global 'LOG'" in warning
 
 
+TWO_FUNCTIONS = """
+rng, OFFSET = np.random.default_rng(), 1
+
+def draw(_item):
+    return rng.random()
+
+def shift(item):
+    return item + OFFSET
+
+zray.init(num_cpus=1)
+with OURS(1) as pool:
+    numbers = [*pool.map(draw, range(50))]
+    assert [*pool.map(shift, [1])] == [2]
+    print(len({*numbers, *pool.map(draw, range(50))}))
+"""
+
+
+@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+def test_a_generator_continues_after_another_function_has_run(place, kind):
+    assert place.drive(START + TWO_FUNCTIONS, kind, env=LOCAL) == "100\n"
+
+
 SWEEP = """
 CACHE = {}
 
