@@ -214,6 +214,17 @@ def test_a_snapshot_and_a_stored_module_leave_the_caches_of_the_file_alone(tmp_p
     run(tmp_path, address, "import kernel; assert kernel.scale(1.0) == 300", begin="")
 
 
+RATES = """
+import dataclasses
+RATE = 1
+def fee(): return RATE + 1
+@dataclasses.dataclass
+class Shop:
+    size: int = 0
+    def discount(self): return RATE - 1
+"""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "has_bytecode", "warning"),
@@ -223,15 +234,20 @@ def test_a_snapshot_and_a_stored_module_leave_the_caches_of_the_file_alone(tmp_p
         ("edit(); import rates, zray", True, ""),
         ("import zray, rates; edit()", False, "the module rates was edited"),
         ("import rates; edit(); import zray", True, "the module rates was edited"),
-        ("import rates, zray; edit()", False, "import zray before it"),
+        ("edit(); import rates, zray", False, ""),
+        ("edit(); import rates, zray; edit()", False, ""),
+        ("import rates, zray; edit()", False, "the module rates was edited"),
+        ("import rates; edit('+ 1', '+ 2'); import zray", False, "the module rates was edited"),
+        ("import rates; edit('- 1', '- 2'); import zray", False, "the module rates was edited"),
     ],
 )
 def test_only_an_edit_after_the_import_is_named(tmp_path, own_nodes, steps, has_bytecode, warning):
-    (tmp_path / "rates.py").write_text("RATE = 1")
+    (tmp_path / "rates.py").write_text(RATES)
     program = f"""
         import os, pathlib, sys
         sys.dont_write_bytecode = {not has_bytecode}
-        def edit(): pathlib.Path("rates.py").write_text("RATE = abs(2)")
+        def edit(old="RATE = 1", new="RATE = abs(2)"):
+            pathlib.Path("rates.py").write_text({RATES!r}.replace(old, new))
         {steps}
         zray.init(ADDRESS, num_cpus=1)
     """

@@ -12,7 +12,7 @@ from functools import cache
 from importlib.machinery import SourceFileLoader
 from importlib.util import cache_from_source
 from itertools import accumulate
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any
 
 from zray.host import source_finder
@@ -118,30 +118,48 @@ def process_started_at() -> float:
     return time.time() - age_s
 
 
-def is_edited(current: Source, started_at: float) -> bool | None:
-    """Return whether a file has other code than its module has run, or None if nothing records it.
+def is_edited(current: Source, started_at: float) -> bool:
+    """Return whether anything shows that a file has other code than its module has run.
 
     The import hook has the text of each import since `import zray`. For any other module whose file
-    has changed since the start of this process, only the bytecode cache has the imported code.
+    has changed since the start of this process, the bytecode cache has the imported code. Without
+    that cache, the evidence is the text at `import zray`, and the code of the module's functions.
     """
     name, path = current.name, current.path
     if (text := source_finder.texts.get(path)) is not None:
         return not current.is_same_code(Source(name, path, text))
-    if type(_attributes_of(sys.modules.get(name)).get("__loader__")) is not SourceFileLoader:
+    attributes = _attributes_of(sys.modules.get(name))
+    if type(attributes.get("__loader__")) is not SourceFileLoader:
         return False  # Another loader, such as pytest's, has a cache of its own.
-    is_earlier, cached = name in source_finder.EARLIER_MODULES, cache_from_source(path)
-    is_replaced = is_earlier and modified_at(cached) > source_finder.STARTED_AT
-    with contextlib.suppress(OSError, EOFError):
+    try:
         if os.stat(path).st_ctime <= started_at:
             return False
-        if not (sys.dont_write_bytecode or is_replaced):
-            with open(cached, "rb") as file, warnings.catch_warnings(action="ignore"):
-                try:
-                    code = compile(current.text, path, "exec", dont_inherit=True)
-                    return bool(code != marshal.loads(file.read()[_PYC_HEADER_BYTES:]))
-                except (SyntaxError, ValueError):
-                    return True
-    return None if is_earlier else False
+        with warnings.catch_warnings(action="ignore"):
+            code = compile(current.text, path, "exec", dont_inherit=True)
+    except OSError:
+        return False
+    except (SyntaxError, ValueError):
+        return True
+    is_earlier, cached = name in source_finder.EARLIER_MODULES, cache_from_source(path)
+    is_replaced = is_earlier and modified_at(cached) > source_finder.STARTED_AT
+    if not (sys.dont_write_bytecode or is_replaced):
+        with contextlib.suppress(OSError, EOFError, ValueError), open(cached, "rb") as file:
+            return bool(code != marshal.loads(file.read()[_PYC_HEADER_BYTES:]))
+    if (text := source_finder.earlier_texts.get(path)) not in (None, current.text):
+        return not current.is_same_code(Source(name, path, text or b""))
+    return not _code_in(code).issuperset(_loaded_code(attributes))
+
+
+def _code_in(code: CodeType) -> set[CodeType]:
+    return {code}.union(*(_code_in(each) for each in code.co_consts if type(each) is CodeType))
+
+
+def _loaded_code(attributes: dict[str, Any]) -> list[CodeType]:
+    """Return the code of the functions and methods that a module's file has defined."""
+    values = [*attributes.values()]
+    values += [x for each in values if issubclass(type(each), type) for x in vars(each).values()]
+    codes = (each.__code__ for each in values if type(each) is FunctionType)
+    return [each for each in codes if each.co_filename == attributes.get("__file__")]
 
 
 def latest_version(definition: Any) -> Any:

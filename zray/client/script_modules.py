@@ -184,15 +184,8 @@ class JobModules:
                 continue
             source = Source(name, path, self._texts.get(path) or _read(path))
             self._checksums[name] = [(0, source.checksum)]
-            is_edited = name not in patched and own_modules.is_edited(source, started_at)
-            if is_edited:
+            if name not in patched and own_modules.is_edited(source, started_at):
                 self._warn_of_edit(name)
-            elif is_edited is None:
-                self._warn(
-                    f"the file of the module {name} has changed since this program started, and"
-                    " nothing records which text it has imported, so workers may run another"
-                    " version. Call importlib.reload() on it, or import zray before it"
-                )
 
     def on_edited_import(self, report: str) -> None:
         """Handle a worker's "REVISION CHECKSUM MODULE" for a file that is newer than the job."""

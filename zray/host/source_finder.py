@@ -12,6 +12,7 @@ import site
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import cache_from_source
@@ -134,3 +135,18 @@ def _library_directories() -> tuple[str, ...]:
     # sysconfig would add 6 ms to each init().
     extensions = os.path.join(sys.base_exec_prefix, sys.platlibdir, f"python{PYTHON}")
     return (os.path.dirname(os.__file__), extensions, *site.getsitepackages())
+
+
+def _read_earlier_modules() -> dict[str, bytes]:
+    found = {}
+    for module in [*sys.modules.values()]:
+        with suppress(AttributeError, KeyError, OSError):  # getattr() would load a lazy module.
+            path = object.__getattribute__(module, "__dict__")["__file__"]
+            if type(path) is str and path.endswith(".py") and not is_installed(path):
+                with open(path, "rb") as file:
+                    found[os.path.abspath(path)] = file.read()
+    return found
+
+
+earlier_texts = _read_earlier_modules()
+"""The text that each of the user's EARLIER_MODULES had at `import zray`, by its absolute path."""
