@@ -17,6 +17,8 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
+from xxhash import xxh3_128
+
 from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.client.arguments import Arguments
@@ -52,6 +54,7 @@ _READY = "__ray_ready__"
 _WITHOUT_REDUCER = frozenset((*PLAIN, ObjectRef))
 _UNCONFIRMED_MAX = knobs.tunes(16, tiny=1)
 """The number of finished tasks for which a busy worker asks for one receipt."""
+_LONG_PICKLE_BYTES = knobs.tunes(1024, tiny=1)
 _RECEIPT_S = 1.0
 """An exiting worker waits this long for receipts. They only let actors free memory early."""
 
@@ -76,6 +79,8 @@ class IdempotentCalls:
         """The prefix of that task's method fields, by actor and method."""
         self._attempt = b""
         """The id of that task's attempt, or b"" in a journaled actor, whose calls have no tags."""
+        self._last_arguments = b"", 0
+        """The digest of the last long pickle and its fingerprint, for a value sent repeatedly."""
         self._checked: object = None
         """The task and the number of routes for which on_submitted() has last searched those."""
         self._asked: set[ProcessId] = set()
@@ -124,7 +129,7 @@ class IdempotentCalls:
             if prefix is not None:
                 generator, actor = self.idempotency_keys, route.identity
                 sent = self._encoded(route, args, kwargs)
-                tag = self._tag_of(route, method, returns, args, kwargs)
+                tag = self._tag_of(route, method, returns, args, kwargs, sent[0])
                 with self._lock:
                     position = generator.next_position(actor)
                 field = complete_prefix(prefix, position, tag)
@@ -165,7 +170,7 @@ class IdempotentCalls:
                 placed = IdempotencyKey(parent, position, placed.finished)
                 retries = persistent(retries) if route.address else retries
             else:
-                placed.tag = self._tag_of(route, method, returns, args, kwargs)
+                placed.tag = self._tag_of(route, method, returns, args, kwargs, sent[0])
             field = with_idempotency_key(method, placed)
             number = call(route, field, returns, *sent, retries, *rest)
         except BaseException:
@@ -210,10 +215,12 @@ class IdempotentCalls:
         returns: int,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
+        sent: tuple[Any, ...],
     ) -> bytes:
-        """Return the TAG of a call of the running task."""
+        """Return the TAG of a call of the running task. `sent` are its encoded arguments."""
         if not self._attempt:
             return b""
+        digest = b"" if sent is args else _digest_of(sent[0], returns, args, kwargs)
         if args and isinstance(args[0], Arguments):
             args, kwargs = _given_for(args[0])
         of = self._context.fingerprints.of
@@ -225,7 +232,11 @@ class IdempotentCalls:
                 tuple(... if type(each) is ObjectRef else each for each in values)
             )
         else:
-            fingerprint = self._fingerprint_of(values)
+            last_digest, fingerprint = self._last_arguments
+            if not digest or digest != last_digest:
+                fingerprint = self._fingerprint_of(values)
+                if digest:
+                    self._last_arguments = digest, fingerprint
             # The origin of the reply needs no second pass over the arguments.
             origin = of((route.identity, method, fingerprint))
             running_origins().journaled_calls[threading.get_ident()] = origin
@@ -358,6 +369,21 @@ class IdempotentCalls:
         with runtime.lock:
             runtime.session.references.unhandled_errors.ignore(number)
         runtime.garbage.append(number)
+
+
+def _digest_of(
+    sent: Arguments, returns: int, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> bytes:
+    """Return the hash of a long pickle that determines the call's fingerprint, or else b""."""
+    encoded = sent.encoded
+    if len(encoded.inband) < _LONG_PICKLE_BYTES or encoded.refs or sent.arrays:
+        return b""
+    if any(each is sent for each in (*args, *kwargs.values())):
+        return b""  # A group or a timer has encoded them earlier.
+    hashed = xxh3_128(b"%d " % returns)
+    for part in encoded.to_parts():
+        hashed.update(part)
+    return hashed.digest()
 
 
 def _given_for(arguments: Arguments) -> tuple[tuple[Any, ...], dict[str, Any]]:

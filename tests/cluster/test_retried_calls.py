@@ -2,6 +2,7 @@
 
 import io
 import os
+import random
 import signal
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -182,6 +183,37 @@ def test_a_new_call_at_a_taken_position_makes_its_own_nested_calls(node, tmp_pat
 
     retried(tmp_path, work, True, False)
     assert zray.get(other.all.remote()) == [*"ab"]
+
+
+def test_a_long_value_that_is_sent_again_counts_by_its_present_content(node, tmp_path):
+    ledger = create("state")
+
+    def work(items):
+        table = {"item": [""], **dict.fromkeys(random.sample(range(999), 999))}
+        replies = []
+        for table["item"][0] in items:
+            replies.append(zray.get(ledger.echo.remote(table)))
+        return replies
+
+    assert retried(tmp_path, work, "aabbc", "cbaba") == [*"cbaba"]
+    assert zray.get(ledger.all.remote()) == [*"aabbc"]
+
+
+class Counted:
+    reductions = 0
+
+    def __getstate__(self):
+        Counted.reductions += 1
+        return {"text": "long" * 999}
+
+
+def test_an_unchanged_long_value_gets_one_fingerprint(node):
+    def push(ledger):
+        before = Counted.reductions
+        zray.get([ledger.push.remote([Counted()]) for _ in range(10)])
+        return Counted.reductions - before
+
+    assert zray.get(zray.remote(push).remote(create("state"))) == 10 + 1
 
 
 def test_keyword_arguments_count_in_any_order(node, tmp_path):

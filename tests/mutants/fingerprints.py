@@ -57,4 +57,18 @@ FINGERPRINTS = (
         "else item",
         "tests/cluster/test_retried_calls.py -k takes_nothing",
     ),
+    Fault(
+        "fingerprints: any long value has the fingerprint of the last one",
+        "actors/recovery/idempotent_calls.py",
+        "if not digest or digest != last_digest:",
+        "if not digest or not last_digest:",
+        "tests/cluster/test_retried_calls.py -k present_content",
+    ),
+    Fault(
+        "fingerprints: only the first of several configurations counts",
+        "zray/serialization/content_hash.py",
+        "elif len({*parts}) == 1:",
+        "elif parts:",
+        _HASH + "fast_paths",
+    ),
 )

@@ -16,14 +16,16 @@ from __future__ import annotations
 
 import marshal
 import struct
-from collections.abc import Callable, Collection, Iterable
+from array import array
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, compress, count, repeat
 from operator import eq, getitem, is_, itemgetter
 from typing import Any
 
-from xxhash import xxh3_64, xxh3_64_intdigest
+from xxhash import xxh3_64, xxh3_64_intdigest, xxh3_128_digest
 
 from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol import knobs
@@ -35,6 +37,10 @@ _GROWTH_MAX = knobs.tunes(32)
 """A value that unfolds to this many times its members is hashed with back references."""
 _DEPTH_MAX = knobs.tunes(200)
 """The same holds for a value that is nested more deeply."""
+_ORDERS_MAX = knobs.tunes(8)
+"""The number of long dicts whose sorted order the process remembers."""
+_LAZY_DEPTH = 5
+"""A walk looks for shared containers above this depth only if its budget is spent."""
 _ENDLESS_DEPTH = 100_000
 _SMALL, _FEW, _LONG_COLUMN, _LONG_TEXT, _SLACK = 128, 16, 256, 1024, 1 << 16
 _LONG_SET = 4096
@@ -47,6 +53,8 @@ _MARSHAL = 2
 """This version of marshal has no back references, and it sorts sets."""
 _dumps, _digest, _flatten = marshal.dumps, xxh3_64_intdigest, chain.from_iterable
 _are_atoms = ATOMS.issuperset
+_orders: dict[bytes, Sequence[int]] = {}
+"""By the hash of a dict's keys, their positions in the canonical order."""
 
 
 class Hole:
@@ -184,7 +192,7 @@ class ContentHasher:
             keys = [*map(self._sort_key, members, repeat(depth))]
             if len({*keys}) == len(keys):
                 break
-        return [*map(itemgetter(1), sorted(zip(keys, members, strict=True), key=itemgetter(0)))]
+        return [*map([*members].__getitem__, _argsort(keys))]
 
     def _keys_of_records(self, kind: type, members: list[Any]) -> list[bytes]:
         """Return the sort keys of objects whose contents are flat, or else none."""
@@ -224,6 +232,49 @@ class ContentHasher:
         return key
 
 
+def _argsort(keys: list[Any]) -> list[int]:
+    return sorted(range(len(keys)), key=keys.__getitem__)
+
+
+def _sorted_columns(table: dict[Any, Any]) -> list[list[Any]] | None:
+    """Return the keys and the values of a long dict, or None unless the keys are plain data.
+
+    A program usually sends a table again with new values, so the order of its keys is memoized.
+    """
+    keys = [*table]
+    if not (kinds := {*map(type, keys)}) <= _BUILTINS:
+        return None
+    try:
+        name = xxh3_128_digest(_dumps(keys, _MARSHAL))
+    except ValueError:
+        return None
+    if (order := _orders.get(name)) is None:
+        sort_keys = keys if kinds in (_STR, _INT) else [*map(_dumps, keys, repeat(_MARSHAL))]
+        if len(_orders) >= _ORDERS_MAX:
+            _orders.clear()
+        order = _orders[name] = array("I", _argsort(sort_keys))
+    select = itemgetter(*order)
+    return [[*select(keys)], [*select([*table.values()])]]
+
+
+def _columns_of_shared(group: list[dict[str, Any]], names: list[str]) -> list[list[Any] | bytes]:
+    """Return the fields of records that repeat a few objects, and marshal each atom only once."""
+    ids = [*map(id, group)]
+    records = dict(zip(ids, group, strict=True))
+    header, select = b"[" + len(group).to_bytes(4, "little"), itemgetter(*ids)
+    columns: list[list[Any] | bytes] = []
+    for name in names:
+        values = [*map(itemgetter(name), records.values())]
+        parts = [*map(_dumps, values, repeat(_MARSHAL))] if _are_atoms(map(type, values)) else []
+        if not parts or max(map(len, parts)) > _LONG_TEXT:
+            columns.append([*map(itemgetter(name), group)])
+        elif len({*parts}) == 1:
+            columns.append(header + parts[0] * len(group))
+        else:
+            columns.append(header + b"".join(select(dict(zip(records, parts, strict=True)))))
+    return columns
+
+
 def _of_integers(members: Collection[int]) -> int:
     """Return the sum of their SplitMix64 hashes. Raises struct.error for other members."""
     packed = struct.Struct(f"<{len(members)}q").pack(*members)
@@ -257,6 +308,8 @@ class _Walk:
         self._next_level: dict[Any, list[Any]] = {}
         self._unfolded_ids: set[int] = set()
         self._budget = _SLACK
+        self._uncredited: deque[tuple[list[Any], int]] = deque()
+        """The groups, each with its number of members, that `_unfolded_ids` does not have yet."""
 
     def hash(self, value: Any) -> int:
         self._add_column([value])
@@ -271,17 +324,24 @@ class _Walk:
                     self._add(())
                 elif entered := self._enter(kind, group):
                     for column in self._columns_of(kind, entered):
-                        self._add_column(column)
+                        if isinstance(column, bytes):  # It is marshalled already.
+                            self._hashed.update(column)
+                        else:
+                            self._add_column(column)
         self._hasher.holes = self._holes
         return self._hashed.intdigest()
 
     def _enter(self, kind: type, group: list[Any]) -> list[Any]:
         """Return the objects whose members the walk must visit."""
-        known = len(self._unfolded_ids)
-        self._unfolded_ids.update(map(id, group))
         members = sum(map(len, group)) if kind in _CONTAINERS else len(group)
-        new_members = members * (len(self._unfolded_ids) - known) // len(group)
-        self._budget += _GROWTH_MAX * new_members - members
+        self._budget -= members
+        self._uncredited.append((group, members))
+        is_lazy = kind in _CONTAINERS and self._depth < _LAZY_DEPTH
+        while self._uncredited and (self._budget < 0 or not is_lazy):
+            (earlier, members), known = self._uncredited.popleft(), len(self._unfolded_ids)
+            self._unfolded_ids.update(map(id, earlier))
+            new_members = members * (len(self._unfolded_ids) - known) // len(earlier)
+            self._budget += _GROWTH_MAX * new_members
         if self._budget < 0:
             raise _UnfoldsError
         return group
@@ -319,7 +379,7 @@ class _Walk:
                 name = kind if len(group) < _LONG_COLUMN else len(self._next_level)
                 self._next_level.setdefault(name, []).extend(group)
 
-    def _columns_of(self, kind: type, group: list[Any]) -> Iterable[list[Any]]:
+    def _columns_of(self, kind: type, group: list[Any]) -> Iterable[list[Any] | bytes]:
         """Return the members of a group. Each field of records probably has one type."""
         if kind is Hole:
             self._holes += group
@@ -337,15 +397,19 @@ class _Walk:
 
     def _columns_of_dicts(
         self, group: list[Any], lengths: list[int], *, are_records: bool
-    ) -> list[list[Any]]:
+    ) -> Iterable[list[Any] | bytes]:
         is_strict = self._hasher.is_strict
         if are_records and _STR.issuperset(map(type, group[0])):
             names = [*group[0]] if is_strict else sorted(group[0])
             if not is_strict or [*_flatten(group)] == names * len(group):
                 with suppress(KeyError):
+                    if len(group) >= _LONG_COLUMN and len({*map(id, group[:_SMALL])}) <= _FEW:
+                        return [names, *_columns_of_shared(group, names)]
                     return [names, *([*map(itemgetter(each), group)] for each in names)]
         if is_strict:
             return [[*_flatten(group)], [*_flatten(map(dict.values, group))]]
+        if len(group) == 1 and lengths[0] >= _LONG_COLUMN and (found := _sorted_columns(group[0])):
+            return found
         is_sortable = {*map(type, _flatten(group))} in (_STR, _INT)
         order: Callable[[Any], list[Any]] = sorted if is_sortable else self._hasher.sorted
         keys = [*_flatten(map(order, group))]

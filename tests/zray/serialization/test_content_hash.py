@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zray.serialization import blob
+from zray.serialization import blob, content_hash
 from zray.serialization.content_hash import ContentHasher
 
 
@@ -164,6 +164,70 @@ def test_only_the_content_of_an_unusual_value_counts(name):
     assert hash_of([make(1), *range(200)]) == hash_of([make(1), *range(200)])
     if name != "class":
         assert lenient(make(1)) == lenient(make(1)) != lenient(make(2))
+
+
+def records(*configs, count=1000):
+    return [{"number": at, "config": configs[at % len(configs)]} for at in range(count)]
+
+
+def table(keys):
+    return {key: at / 2 for at, key in enumerate(keys)}
+
+
+CONFIG = {"rate": 0.1, "name": "é", "seed": None, "layers": [1, 2], "note": "long" * 999}
+LONG_VALUES = {
+    "Q-table": table(((x, y), move) for x in range(-9, 9) for y in range(9) for move in "ns"),
+    "words": table(map(str, range(999))),
+    "integers": table(range(999, -9, -1)),
+    "mixed keys": table([*range(300), "a", b"a", 0.5, None, (1,), frozenset("ab")]),
+    "numpy keys": table(np.arange(300)),
+    "keys with objects": table((Step(at), at) for at in range(300)),
+    "one configuration": records(CONFIG),
+    "three configurations": records(CONFIG, CONFIG | {"seed": 1}, CONFIG | {"rate": [1]}),
+    "other fields": records({"a": 1}, {"b": 1}),
+    "shared objects": records(Step(1), Step("a")),
+    "within the budget": records(table(map(str, range(100))), count=1500),
+    "beyond the budget": records(table(map(str, range(100))), count=2000),
+    "shared rows": [[[*range(300)]] * 300] * 3,
+    "cycles": [*map(cycle, range(300))],
+}
+
+
+@pytest.mark.parametrize("name", LONG_VALUES)
+def test_the_fast_paths_give_the_hash_of_the_general_path(monkeypatch, name):
+    def hashes():
+        value = LONG_VALUES[name]
+        reordered = dict(shuffled(value.items())) if type(value) is dict else value
+        return hash_of(value), lenient(value), lenient(value), lenient(reordered)
+
+    def general_columns(group, names):
+        return [[each[name] for each in group] for name in names]
+
+    fast = hashes()
+    monkeypatch.setattr(content_hash, "_sorted_columns", lambda _table: None)
+    monkeypatch.setattr(content_hash, "_columns_of_shared", general_columns)
+    monkeypatch.setattr(content_hash, "_LAZY_DEPTH", 0)
+    assert hashes() == fast
+    assert len({*fast[1:]}) == 1
+
+
+def test_a_table_with_new_values_is_not_sorted_again(monkeypatch):
+    values = table((at, "north") for at in range(300))
+    before = lenient(values)
+    monkeypatch.delattr(content_hash, "_argsort")
+    assert lenient(values | {(7, "north"): -1.0}) != before == lenient(values)
+
+
+def test_a_shared_configuration_is_not_unfolded(monkeypatch):
+    sizes, dumps = [], content_hash._dumps
+
+    def counted(value, version):
+        sizes.append(len(value) if type(value) is list else 1)
+        return dumps(value, version)
+
+    monkeypatch.setattr(content_hash, "_dumps", counted)
+    lenient(records(table("abcdefghijklmnopqrstuvwxyz")))
+    assert 1000 <= sum(sizes) < 2000
 
 
 def test_an_opaque_object_counts_by_its_class():
