@@ -141,6 +141,339 @@ def test_a_generator_continues_after_another_function_has_run(place, kind):
     assert place.drive(START + TWO_FUNCTIONS, kind, env=LOCAL) == "100\n"
 
 
+CELL = """
+MEMO = {}
+
+def times(item):
+    return item * FACTOR
+
+def score(item):
+    return MEMO.setdefault(item, item * FACTOR)
+
+def with_helper(item):
+    return MEMO.setdefault(item, times(item))
+
+def with_default(item, factor=FACTOR):
+    return MEMO.setdefault(item, item * factor)
+
+@functools.cache
+def cached(item):
+    return MEMO.setdefault(item, item * FACTOR)
+
+def logged(function):
+    return lambda item: function(item)
+
+@logged
+def decorated(item):
+    return MEMO.setdefault(item, item * FACTOR)
+
+def new_closure(offset):
+    def closure(item):
+        return MEMO.setdefault(item, item * FACTOR + offset)
+    return closure
+
+class Scorer:
+    def __init__(self):
+        super().__init__()
+
+    def __call__(self, item):
+        return MEMO.setdefault(item, item * FACTOR)
+
+class Scaled:
+    factor = FACTOR
+
+    def score(self, item):
+        return MEMO.setdefault(item, item * self.factor)
+
+def apply(function, item):
+    return function(item)
+
+functions = [
+    score, with_helper, with_default, cached, decorated, new_closure(0), Scorer(), Scaled().score,
+    functools.partial(score), functools.partial(apply, score), lambda item: score(item),
+    lambda item: MEMO.setdefault(item, item * FACTOR),
+    functools.partial(lambda zero, item: MEMO.setdefault(item, item * FACTOR + zero), 0),
+]
+"""
+EDITS = f"""
+def draw(_item, rng=np.random.default_rng()):
+    return rng.random()
+
+zray.init(num_cpus=1)
+for index in range(13):
+    with OURS(1) as pool:
+        numbers = set()
+        for factor in "232":
+            exec({CELL!r}.replace("FACTOR", factor))
+            print(*pool.map(functions[index], [1, 2], chunksize=1 + index % 2), end=" ")
+            numbers.update(pool.map(draw, [0]))
+        print(len(numbers))
+"""
+
+
+@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+def test_an_edited_function_gets_the_globals_of_the_driver(place, kind):
+    out, err = place.launch(START + EDITS, kind, env=LOCAL).communicate(timeout=90)
+    assert out.splitlines() == ["2 4 3 6 2 4 3"] * 13, err
+    assert "has edited 'score', so a worker drops its changes to 'MEMO'" in err
+
+
+UNEDITED = """
+CELL = '''
+rng = np.random.default_rng(1)
+
+def draw(_item, scale=1):
+    return scale * max(rng.random() for _ in "1")
+
+def new_closure(scale):
+    def closure(_item):
+        return draw(0) * scale / scale
+    return closure
+
+class Walker:
+    def __init__(self):
+        super().__init__()
+
+    def step(self, _item):
+        return rng.random()
+
+def timed(function):
+    return functools.wraps(function)(lambda item: function(item))
+'''
+zray.init(num_cpus=1)
+numbers = []
+with OURS(1) as pool:
+    for lines in range(3):
+        exec("\\n" * lines + CELL)
+        for function in draw, new_closure(1 << lines), Walker().step, timed(draw):
+            numbers += pool.map(function, [0])
+    for function in lambda _: rng.random(), lambda _: rng.uniform(0, 1):
+        numbers += pool.map(function, [0])
+assert numbers == [*np.random.default_rng(1).random(14)]
+"""
+
+
+@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+def test_a_function_that_is_defined_again_without_an_edit_keeps_its_state(place, kind):
+    assert place.launch(START + UNEDITED, kind, env=LOCAL).communicate(timeout=90) == ("", "")
+
+
+TABLES = """
+import gc
+
+class Row:
+    def __init__(self, number):
+        self.number = number
+
+def count_rows():
+    gc.collect()
+    return sum(type(each).__name__ == "Row" for each in gc.get_objects()) // 1000
+
+def rows(count=1000):
+    return {f"word{number}": Row(number) for number in range(count)}
+
+CELL = '''
+@functools.cache
+def expensive_N(word):
+    return os.urandom(8)
+
+def read_N(word, calls=[]):
+    calls.append(word)
+    return USE, expensive_N(word), len(calls)
+'''
+zray.init(num_cpus=1)
+exec(sys.argv[2])
+for number in range(6):
+    exec(CELL.replace("_N", f"_{number}").replace("USE", USE))
+functions = [globals()[f"read_{number}"] for number in range(6)]
+with OURS(1) as pool:
+    first = []
+    for function in functions:
+        exec(BETWEEN)
+        first += pool.map(function, ["word1"])
+    print(*pool.map(lambda _: count_rows(), [0]))
+    for LIMIT, (function, (_value, token, _calls)) in enumerate(zip(functions, first)):
+        exec(BETWEEN)
+        assert [each[1:] for each in pool.map(function, ["word1"])] == [(token, 2)]
+    print(*pool.map(lambda _: count_rows(), [0]))
+"""
+LOOKUP = "TABLE = rows(); USE = 'TABLE[word].number'; "
+
+
+@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+@pytest.mark.parametrize(
+    "setup",
+    [
+        pytest.param(LOOKUP, id="read"),
+        pytest.param(
+            "TABLE = rows(); USE = 'TABLE.setdefault(os.urandom(8), 0)'",
+            id="changed",
+        ),
+        pytest.param(LOOKUP + "ROW = TABLE['word1']; USE += ' + ROW.number'", id="aliased"),
+        pytest.param(LOOKUP + "TABLE = collections.defaultdict(lambda: 0, TABLE)", id="lambda"),
+        pytest.param(LOOKUP + "USE += ' + LIMIT'; LIMIT = 0; BETWEEN = 'LIMIT += 1'", id="sweep"),
+        pytest.param(LOOKUP + "BETWEEN = 'TABLE[0] = function.__name__'", id="replaced"),
+        pytest.param(
+            "globals().update({f'T{n}': rows(100) for n in range(10)});"
+            "USE = '+'.join(f'len(T{n})' for n in range(10))",
+            id="medium",
+        ),
+    ],
+)
+def test_a_worker_keeps_a_large_global_once_and_each_function_its_caches(place, kind, setup):
+    program = START + "import os\nBETWEEN = ''\n" + TABLES
+    assert place.drive(program, kind, setup, env=LOCAL) == "1\n1\n"
+
+
+SHARED = """
+TABLE = {number: [number] for number in range(1000)}
+ROW, RATE, MODE = TABLE[1], 2, "train"
+DEFAULTS = collections.defaultdict(lambda: RATE, dict.fromkeys(range(1000)))
+MEMO = dict.fromkeys(range(1000))
+
+class Model:
+    def __init__(self):
+        self.weights = [*range(1000)]
+
+    def __getstate__(self):
+        return {"weights": self.weights}
+
+    def predict(self):
+        return vars(self).setdefault("memo", RATE)
+
+MODEL = Model()
+
+def size(_item):
+    return len(TABLE)
+
+def by_alias(item):
+    ROW.append(item)
+    return TABLE[1][-1]
+
+def by_default(item, row=TABLE[2]):
+    row.append(item)
+    return TABLE[2][-1]
+
+def first(_item):
+    return MODEL.predict(), DEFAULTS.default_factory()
+
+def second(_item):
+    return MODEL.predict(), DEFAULTS.default_factory()
+
+def assign(rate):
+    global RATE
+    RATE = rate
+    return DEFAULTS.default_factory()
+
+def train(item):
+    return MEMO.setdefault(item, MODE)
+
+def evaluate(item):
+    return MEMO.setdefault(item, MODE)
+
+def start(_item):
+    global LOOKUP
+    LOOKUP = lambda item: TABLE[item]
+
+def look_up(item):
+    return LOOKUP(item), len(TABLE)
+
+def run(function, item=7):
+    return next(iter(pool.map(function, [item])))
+
+zray.init(num_cpus=1)
+for function in by_alias, by_default:
+    with OURS(1) as pool:
+        assert [run(size), run(function)] == [1000, 7]
+with OURS(1) as pool:
+    for RATE in 2, 3:
+        assert run(first) == run(second) == (RATE, RATE)
+with OURS(1) as pool:
+    for version in 1, 2:
+        exec(f"def remember(_item): return vars(MODEL).setdefault('version', {version})")
+        assert [run(remember), run(first)] == [version, (3, 3)]
+with OURS(1) as pool:
+    assert [run(first), run(assign, 9)] == [(3, 3), 9]
+with OURS(1) as pool:
+    for item in 7, -1:
+        for MODE, function in ("train", train), ("test", evaluate):
+            assert run(function, item) == (MODE if item < 0 else None)
+with OURS(1) as pool:
+    run(start)
+    TABLE[-1] = []
+    assert run(look_up) == ([7], 1001)
+"""
+
+
+@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+def test_a_shared_global_keeps_its_aliases_and_gets_no_stale_cache(place, kind):
+    driver = place.launch(START + SHARED, kind, env=LOCAL)
+    _out, err = driver.communicate(timeout=90)
+    assert driver.returncode == 0, err
+
+
+READS = """
+class Text:
+    def __init__(self, text=""):
+        self.text = text
+
+    @functools.cached_property
+    def words(self):
+        return self.text.split()
+
+    @functools.cached_property
+    def lock(self):
+        return threading.Lock()
+
+def frame():
+    import pandas
+    return pandas.DataFrame({"n": [1, 2]}, index=pandas.date_range("2020", periods=2))
+
+def graph():
+    import networkx
+    return networkx.path_graph(5)
+
+make, use, edit = sys.argv[2:]
+VALUE = eval(make)
+exec(f"def work(_item):\\n    {use}\\n    return LIMIT")
+zray.init(num_cpus=1)
+with OURS(1) as pool:
+    for LIMIT in 1, 2:
+        assert [*pool.map(work, [0])] == [LIMIT]
+        exec(edit)
+"""
+DROPS = "the driver has changed the global 'LIMIT', so a worker drops its changes to 'VALUE'"
+
+
+@pytest.mark.parametrize(
+    ("make", "use", "edit", "warning", "is_certain"),
+    [
+        ("graph()", "VALUE.edges, VALUE.degree[0]", "", "", True),
+        ("graph()", "VALUE.edges, VALUE.degree[0]", "VALUE.add_edge(0, 9)", "", True),
+        ("[Text('a b')]", "VALUE[0].words, VALUE[0].lock", "", "", True),
+        ("frame()", "VALUE.loc['2020-01-02']", "", "", True),
+        ("Text('a b')", "VALUE.text = VALUE.words[0]", "", DROPS, True),
+        ("np.random.default_rng()", "VALUE.random()", "", DROPS, True),
+        ("graph()", "VALUE.add_edge(0, 9)", "", DROPS, False),
+        (
+            "frame()",
+            "VALUE.loc['2020-01-02']",
+            "VALUE['n'] += 1",
+            "both changed the global 'VALUE'",
+            False,
+        ),
+    ],
+)
+def test_a_read_is_no_change_to_warn_of(place, make, use, edit, warning, is_certain):
+    for library in {"graph()": ["networkx"], "frame()": ["pandas"]}.get(make, ()):
+        pytest.importorskip(library)
+    driver = place.launch(START + READS, "Pool", make, use, edit, env=LOCAL)
+    _out, err = driver.communicate(timeout=90)
+    assert driver.returncode == 0, err
+    assert warning in err if warning else not err
+    assert ("cannot tell" not in err) == is_certain
+
+
 SWEEP = """
 CACHE = {}
 

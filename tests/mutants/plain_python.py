@@ -20,6 +20,27 @@ PLAIN_PYTHON = (
         "tests/cluster/test_lasting_globals.py -k standard_library",
     ),
     Fault(
+        "plain-python: a Pool ignores the edit of a mapped function",
+        "zray/util/worker_globals.py",
+        "(found | self._functions)",
+        "found",
+        "tests/cluster/test_lasting_globals.py -k edited_function",
+    ),
+    Fault(
+        "plain-python: a Pool shares a global without its aliases",
+        "zray/util/worker_globals.py",
+        "parts.keys().isdisjoint(of_function.keys())",
+        "True",
+        "tests/cluster/test_lasting_globals.py -k keeps_its_aliases",
+    ),
+    Fault(
+        "plain-python: a Pool shares the hidden state of an edited function",
+        "zray/util/worker_globals.py",
+        "is_edited or own_name in other.users[name]",
+        "is_edited",
+        "tests/cluster/test_lasting_globals.py -k keeps_its_aliases",
+    ),
+    Fault(
         "plain-python: a key's seed is not stored",
         "actors/keyed/turn_runner.py",
         "self._random.save(turn)",

@@ -28,7 +28,7 @@ from zray.refs import ObjectRef
 from zray.remote_function import RemoteFunction
 from zray.serialization.closure_tasks import transient
 from zray.state import cluster_resources
-from zray.util.worker_globals import WorkerGlobals
+from zray.util.worker_globals import WorkerGlobals, with_addresses
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -227,7 +227,7 @@ class Executor(concurrent.futures.Executor):
             RuntimeError: the executor has been shut down.
             BrokenExecutor: the zray session has ended.
         """
-        return self._submit([_Call(fn, args, kwargs)])[0]
+        return self._submit([_Call(with_addresses(fn), args, kwargs)])[0]
 
     def _submit(self, calls: list[_Call]) -> list[RefFuture[Any]]:
         if not calls:
@@ -283,6 +283,7 @@ class Executor(concurrent.futures.Executor):
         timeout_s = seconds(timeout, allow_negative=True)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         items = zip(*iterables, strict=False)
+        fn = with_addresses(fn)
         if chunksize == 1:
             calls = (_Call(fn, args, {}) for args in items)
             return _results(self._submit, calls, deadline, buffersize)

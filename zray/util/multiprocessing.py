@@ -20,7 +20,7 @@ from zray.decorators import remote
 from zray.options.timeout import seconds
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.state import cluster_resources
-from zray.util.worker_globals import WorkerGlobals
+from zray.util.worker_globals import WorkerGlobals, with_addresses
 
 Call = tuple[tuple[Any, ...], dict[str, Any]]
 TimeoutError = multiprocessing.TimeoutError
@@ -68,7 +68,7 @@ class _Chunk:
     def __init__(
         self, function: Callable[..., Any], calls: list[Any], finished: Callable[[list[Any]], None]
     ) -> None:
-        self.function = function
+        self.function = with_addresses(function)
         self.calls = calls
         self.finished = finished
 

@@ -8,33 +8,41 @@ rules bridge that:
 2. A variable that the worker has changed replaces the one in any other copy.
 
 A cache may derive from any variable beside it. The worker therefore gives a change up, with a
-warning, once the driver changes that variable or another one of the same calls.
+warning, once the driver changes that variable, or another variable or a function of the same calls.
 
 All other variables are the driver's present ones. A change is a difference between two pickles.
+The worker keeps one copy of each top-level function, and those copies share their large variables.
 """
 
 from __future__ import annotations
 
 import builtins
 import contextlib
+import datetime
 import sys
-from collections import ChainMap
-from collections.abc import Container, Generator, Mapping
+from collections import ChainMap, defaultdict
+from collections.abc import Collection, Container, Generator, Iterable, Mapping
 from enum import Enum
-from functools import partial
-from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from functools import cached_property, lru_cache, partial
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import xxhash
 
+from zray.protocol import knobs
 from zray.serialization import contained_refs, main_module
+from zray.serialization.content_hash import ContentHasher
+from zray.serialization.module_sources import is_users_class
 from zray.serialization.reducers import by_value_pickler, install_tensor_reducer
 from zray.serialization.snapshots import global_names, is_by_reference
 
 _ATOMS = frozenset((int, bool, str, bytes, type(None), ModuleType))
 _PLAIN = _ATOMS | {float}
 _CODE = (FunctionType, classmethod, staticmethod, property)
-_UNPICKLABLE = "cannot be pickled"
+_IMMUTABLE = (tuple, frozenset, type, Enum, datetime.date, datetime.tzinfo)
+_LARGE_BYTES = knobs.tunes(1024)
+"""The copies share a variable whose pickle is larger."""
+_ADDRESSES = "zray_addresses"
 _SPECIAL = (Enum, MethodType, BuiltinFunctionType)
 """The instances that the by-value pickler reduces in its own way."""
 _HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
@@ -64,14 +72,68 @@ class _Scope(NamedTuple):
                 self.variables[name] = value
 
 
+class _Digest(NamedTuple):
+    """Equal copies of a value have equal digests. A digest does not cover the value's scopes."""
+
+    content: Any
+    nbytes: int = 0
+    code: tuple[CodeType, ...] = ()
+    classes: tuple[type, ...] = ()
+    cached: bytes | None = b""
+    """The hash of the results of cached properties, which the other fields leave out."""
+    has_hidden_state: bool = False
+    """Whether the user's code in the value may keep state that the pickle lacks."""
+    has_library_objects: bool = False
+    """A library may change the pickle of an object that the program only reads."""
+
+    def without_cache(self) -> _Digest:
+        return self._replace(cached=b"")
+
+    def without_lines(self) -> _Digest:
+        return self._replace(code=(*map(_without_lines, self.code),)) if self.code else self
+
+
+_UNPICKLABLE = _Digest("cannot be pickled")
+
+
 class _Change(NamedTuple):
     """A variable that the worker has changed."""
 
     value: Any
-    origin: dict[_Name, Any] | None = None
-    """The driver's digests in all calls that could reach it. None if the change is final."""
+    origin: dict[_Name, _Digest] | None = None
+    """The driver's versions in all calls that could reach it. None if the change is final."""
     scopes: tuple[_Scope, ...] = ()
     """The globals of the functions inside the value, which belong to an earlier copy."""
+
+
+class _HashingFile:
+    def __init__(self) -> None:
+        self.hash = xxhash.xxh3_128()
+        self.nbytes = 0
+
+    def write(self, data: Any) -> None:
+        self.hash.update(data)
+        self.nbytes += len(data)
+
+
+class _Kind(NamedTuple):
+    """What the scanner needs to know about the class of an instance."""
+
+    has_hooks: bool = False
+    cached_properties: Collection[str] = ()
+    is_users: bool = False
+    is_installed: bool = False
+
+    @staticmethod
+    def of(cls: type) -> _Kind:
+        if not cls.__dictoffset__:
+            return _Kind()
+        members = (each for base in cls.__mro__ for each in vars(base).items())
+        cached = {name for name, member in members if isinstance(member, cached_property)}
+        has_hooks = FunctionType in (type(getattr(cls, name)) for name in _HOOKS)
+        is_standard = cls.__module__.partition(".")[0] in sys.stdlib_module_names
+        is_users = is_users_class(cls)
+        return _Kind(has_hooks, cached, is_users, not (is_users or is_standard))
 
 
 class _Scanner(_ByValuePickler):  # type: ignore[misc]
@@ -81,32 +143,61 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
         install_tensor_reducer()  # The pickle of torch itself has the address of each storage.
         # The pickler looks up the class of each instance, and a ChainMap searches in Python.
         self.dispatch_table = _flattened(_ByValuePickler.dispatch_table)
-        self._hash = state = xxhash.xxh3_128()
+        self._file = file = _HashingFile()
         super().__init__(
-            SimpleNamespace(write=state.update),
+            file,
             protocol=5,
-            buffer_callback=lambda each: state.update(each.raw() if reads_buffers else b""),
+            buffer_callback=lambda each: file.write(each.raw() if reads_buffers else b""),
         )
         self.scopes: dict[int, _Scope] = {}
         self.objects: dict[int, Any] = {}
         """The functions and instances so far."""
-        self._definitions: list[Any] = []
-        self._has_hooks: dict[type, bool] = {}
+        self.functions: list[FunctionType] = []
+        """The by-value functions in the last value."""
+        self._classes: list[type] = []
+        self._kinds: dict[type, _Kind] = {}
+        self._cached: list[dict[str, Any] | None] = []
         self._attributes: list[tuple[dict[str, Any], dict[str, Any]]] = []
         """The __dict__ of each instance with a pickle hook, and a copy from before that hook."""
         self.ref_count = 0
 
-    def digest(self, value: Any) -> Any:
-        """Return a value that is equal for equal copies. It does not cover their scopes."""
+    def digest(self, value: Any) -> _Digest:
+        self.functions, self._classes, self._kinds, self._cached = [], [], {}, []
         if type(value) in _ATOMS:
-            return type(value), value
-        self.memo, self._definitions = dict[int, Any](), []
-        self._hash.reset()
+            return _Digest((type(value), value), len(value) if type(value) in (str, bytes) else 0)
+        self.memo = dict[int, Any]()
+        if (content := self._hash_of(value)) is None:
+            return _UNPICKLABLE
+        digest = _Digest(
+            content,
+            self._file.nbytes,
+            tuple(each.__code__ for each in self.functions),
+            tuple(self._classes),
+            b"",
+            bool(self.functions) or any(k.has_hooks and k.is_users for k in self._kinds.values()),
+            any(each.is_installed for each in self._kinds.values()),
+        )
+        while digest.cached is not None and any(self._cached):  # A result may have its own.
+            results, self._cached = self._cached, []
+            digest = digest._replace(cached=self._hash_of((digest.cached, results)))
+        return digest
+
+    def mutable_parts(self, value: Any) -> dict[int, Any]:
+        """Return the objects in a value whose identity may matter, by their id()."""
+        if type(value) in _ATOMS:
+            return {}
+        self.digest(value)
+        parts = (each for _index, each in self.memo.copy().values() if type(each) not in _ATOMS)
+        return {id(each): each for each in parts if not _is_immutable(each)}
+
+    def _hash_of(self, value: Any) -> bytes | None:
+        self._file.hash.reset()
+        self._file.nbytes = 0
         refs = contained_refs.start()
         try:
             self.dump(value)
         except Exception:  # Such as an object that has opened a connection since its arrival.
-            return _UNPICKLABLE
+            return None
         finally:
             while self._attributes:  # A __getstate__ may remove a lock from the instance itself.
                 attributes, before = self._attributes.pop()
@@ -114,17 +205,18 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
                 for name in attributes.keys() - before.keys():
                     del attributes[name]
             self.ref_count += len(contained_refs.stop(refs))
-        return self._hash.digest(), self._definitions
+        return self._file.hash.digest()
 
     def reducer_override(self, value: Any) -> Any:
-        if (has_hooks := self._has_hooks.get(kind := type(value))) is not None:
+        if (kind := self._kinds.get(type(value))) is not None:
             self.objects[id(value)] = value
-            if has_hooks:
+            if kind.has_hooks:
                 self._attributes.append((vars(value), {**vars(value)}))
+            if kind.cached_properties and type(value) not in self.dispatch_table:
+                return self._reduce_without(kind.cached_properties, value)
             return NotImplemented
         if not isinstance(value, (FunctionType, type, *_SPECIAL)):
-            hooks = (type(getattr(kind, name)) for name in _HOOKS)
-            self._has_hooks[kind] = bool(kind.__dictoffset__) and FunctionType in hooks
+            self._kinds[type(value)] = _Kind.of(type(value))
             return self.reducer_override(value)
         if isinstance(value, _SPECIAL):
             self.objects[id(value)] = value
@@ -134,12 +226,23 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
             return NotImplemented
         return super().reducer_override(value)
 
+    def _reduce_without(self, cached_properties: Container[str], value: Any) -> Any:
+        """Set the results of cached properties aside, because a read creates them."""
+        if type(reduced := value.__reduce_ex__(5)) is not tuple:
+            return reduced
+        state, cached = reduced[2] if len(reduced) > 2 else None, None
+        if type(state) is dict:
+            cached = {name: each for name, each in state.items() if name in cached_properties}
+            state = {name: each for name, each in state.items() if name not in cached} or None
+        self._cached.append(cached or None)
+        return *reduced[:2], state, *reduced[3:]
+
     def _reduce_definition(self, value: FunctionType | type) -> tuple[Any, ...]:
         if isinstance(value, type):
-            self._definitions.append(value)
+            self._classes.append(value)
             self.scopes[id(value)] = _Scope(value, vars(value))
             return tuple, ()
-        self._definitions.append(value.__code__)
+        self.functions.append(value)
         name = (namespace := value.__globals__).get("__name__", "")
         if getattr(sys.modules.get(name), "__dict__", None) is not namespace:
             self.scopes[id(namespace)] = _Scope(name, namespace)
@@ -156,14 +259,21 @@ class _Copy:
         if main_module.received:  # Otherwise no code of the script is here.
             outer.digest(arguments)
             outer.ref_count = 0
+        in_arguments = outer.functions
         self.is_top_level = type(function) is FunctionType and "<" not in function.__qualname__
-        self.digest = (scanner if self.is_top_level else outer).digest(function)
+        root = scanner if self.is_top_level else outer
+        self.digest = root.digest(function)
+        functions = [*in_arguments, *root.functions]
         reached = scanner.scopes | outer.scopes
         self.scopes: list[_Scope] = []
         self.values: dict[_Name, Any] = {}
-        self.digests: dict[_Name, Any] = {}
+        self.digests: dict[_Name, _Digest] = {}
         self.reaches: dict[_Name, dict[int, _Scope]] = {}
         self.with_refs: list[_Name] = []
+        self.released: set[_Name] = set()
+        """The variables that have a later copy's values. An equal copy brings their own back."""
+        self.users = defaultdict[_Name, set[str]](lambda: {function.__qualname__})
+        """The functions that have had each variable's object. The copies share these sets too."""
         while found := [*reached.values()][len(self.scopes) :]:
             self.scopes += found
             for owner, variables in found:
@@ -185,6 +295,98 @@ class _Copy:
             isinstance(each.owner, type) for each in outer.scopes.values()
         ) and outer.objects.keys().isdisjoint(map(id, self.values.values()))
         """Whether the arguments share no globals with the function, so any copy may get them."""
+        self._functions = {
+            (f"{each.__module__} {each.__code__.co_qualname}", each.__qualname__): (
+                _Digest(None, code=(each.__code__,))  # What a closure has captured is a value.
+                if "<" in each.__qualname__
+                else (self.digest if each is function else outer.digest(each))._replace(classes=())
+            )
+            for each in functions
+            if each.__name__ != "<lambda>"
+        }
+        """The functions that the call has brought without a variable, by their names."""
+
+    def versions(self, names: Iterable[_Name] | None = None) -> dict[_Name, _Digest]:
+        """Return the digests that reveal an edit: those of the variables and of the functions."""
+        found = {name: self.digests[name] for name in (self.digests if names is None else names)}
+        for (owner, variable), digest in [*found.items()]:
+            # An edited class is another object, so only its name ties it to the earlier one.
+            if isinstance(owner, type) and "<" not in owner.__qualname__:
+                name = owner.__module__, f"{owner.__qualname__}.{variable}"
+                found[name] = digest._replace(classes=())
+        return {name: each.without_lines() for name, each in (found | self._functions).items()}
+
+    def differences(self, other: _Copy) -> set[_Name]:
+        """Return the variables to which the other copy gives another value."""
+        return {
+            name for name, each in self.digests.items() if other.digests.get(name, each) != each
+        }
+
+    def _large(self, names: set[_Name]) -> set[_Name]:
+        return {name for name in names if self.digests[name].nbytes > _LARGE_BYTES}
+
+    @cached_property
+    def groups(self) -> list[set[_Name]]:
+        """The sets of variables that have mutable objects in common only among themselves."""
+        scanner = _Scanner(reads_buffers=False)
+        of_function = scanner.mutable_parts(self.function)
+        groups: list[tuple[set[_Name], dict[int, Any]]] = []
+        for name, value in self.values.items():
+            names, parts = {name}, scanner.mutable_parts(value)
+            for other in [each for each in groups if not each[1].keys().isdisjoint(parts.keys())]:
+                groups.remove(other)
+                names |= other[0]
+                parts |= other[1]
+            groups.append((names, parts))
+        return [names for names, parts in groups if parts.keys().isdisjoint(of_function.keys())]
+
+    def share(self, other: _Copy) -> None:
+        """Replace each large variable that is equal in the other copy with that copy's object."""
+        own_name, is_edited = self.function.__qualname__, bool(self.differences(other))
+        equal = {
+            name
+            for name, digest in self.digests.items()
+            if other.digests.get(name) == digest != _UNPICKLABLE
+            and name not in other.released
+            # Hidden state may derive from other variables, or from an earlier copy of the function.
+            and not (digest.has_hidden_state and (is_edited or own_name in other.users[name]))
+        }
+        large = self._large(equal)
+        if all(self.values[name] is other.values[name] for name in large):
+            return
+        for group in self.groups:
+            if group <= equal and group & large and group in other.groups:
+                for name in group:
+                    self._take(name, other)
+
+    def release_outdated(self, later: _Copy) -> None:
+        """Drop the large values that the driver has replaced, but keep the functions' state.
+
+        The later values take their place, because a kept closure may still read these globals.
+        """
+        outdated = self._large(self.differences(later)) | self.released
+        for group in self.groups if outdated else ():
+            is_hidden = any(self.digests[each].has_hidden_state for each in group)
+            if group & outdated and group <= later.values.keys() and not is_hidden:
+                self.released |= group
+                self.values |= (values := {name: later.values[name] for name in group})
+                for scope in self.scopes:
+                    scope.update(values)
+
+    def restore(self, equal: _Copy) -> None:
+        while self.released:
+            self._take(self.released.pop(), equal)
+
+    def _take(self, name: _Name, other: _Copy) -> None:
+        self.values[name] = other.values[name]
+        self.digests[name] = other.digests[name]  # The digest of a string is that string.
+        self.reaches[name] = other.reaches[name]
+        other.users[name] |= self.users[name]
+        self.users[name] = other.users[name]
+        known = {id(each.variables) for each in self.scopes}
+        for address, scope in other.reaches[name].items():
+            if type(scope.owner) is str and address not in known:
+                self.scopes.append(scope)  # The functions in the value read these globals.
 
     def may_replace(self, later: _Copy) -> bool:
         if _UNPICKLABLE in (self.digest, *self.digests.values()):
@@ -219,6 +421,8 @@ class WorkerGlobals:
         self._copies: dict[str, _Copy] = {}
         self._last: _Copy | None = None
         """The copy that has run last. Its changes in place are not in `_changes` yet."""
+        self._lambdas: dict[_Name, tuple[int, _Digest]] = {}
+        """The driver's id() of each global when a lambda last read it, and that lambda."""
         self._warned: set[_Name] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -232,11 +436,14 @@ class WorkerGlobals:
         self._changes = {name: each._replace(origin=None) for name, each in self._changes.items()}
 
     @contextlib.contextmanager
-    def calling(self, function: Any, arguments: Any) -> Generator[Any]:
+    def calling(
+        self, function: Any, arguments: Any, addresses: Mapping[str, int] | None = None
+    ) -> Generator[Any]:
         """Yield the function to call with these arguments, in which the changes so far hold."""
         if type(function) is partial:
             bound = function.args, function.keywords
-            with self.calling(function.func, (bound, arguments)) as inner:
+            addresses = getattr(function, _ADDRESSES, addresses)
+            with self.calling(function.func, (bound, arguments), addresses) as inner:
                 yield partial(inner, *function.args, **function.keywords)
             return
         if not main_module.received and _is_imported(function):
@@ -245,7 +452,7 @@ class WorkerGlobals:
         if not self._changes and _is_stateless(function) and _is_plain(arguments):
             yield function
             return
-        copy = self._select(_Copy(function, arguments, self._last))
+        copy = self._select(_Copy(function, arguments, self._last), addresses or {})
         scopes = {id(each.variables): each for each in copy.scopes}
         for scope in (each for change in self._changes.values() for each in change.scopes):
             if id(scope.variables) not in scopes:
@@ -281,21 +488,53 @@ class WorkerGlobals:
         if name in self._changes:
             origin = self._changes[name].origin
         else:
-            origin = {**copy.digests} if name in copy.digests else None
+            origin = copy.versions() if name in copy.digests else None
         is_final = self._assigns_for_good and isinstance(name[0], str)
         self._changes[name] = _Change(value, None if is_final else origin)
 
-    def _select(self, copy: _Copy) -> _Copy:
+    def _select(self, copy: _Copy, addresses: Mapping[str, int]) -> _Copy:
         name = copy.function.__qualname__ if copy.is_top_level else ""
-        if (previous := self._copies.get(name)) and previous.may_replace(copy):
-            copy = previous
-            copy.install()
-        if copy is not self._last:
+        previous = self._copies.get(name)
+        if previous is not None and not previous.may_replace(copy):
+            previous = None
+        if previous is None or previous is not self._last:
             self._switch_to(copy)
-            self._resolve_conflicts(copy)
-        if name and not copy.has_refs:
-            self._copies[name] = copy
-        return copy
+            self._resolve_conflicts(copy, self._reassigned(copy, addresses))
+        if name not in self._copies:  # A conflict has removed it.
+            previous = None
+        if name and not copy.has_refs and (previous is None or previous.released):
+            self._deduplicate(name, copy)
+            self._copies[name] = previous or copy
+        if previous is None:
+            return copy
+        previous.restore(copy)
+        previous.install()
+        self._last = previous
+        return previous
+
+    def _deduplicate(self, name: str, copy: _Copy) -> None:
+        """Leave one value of each large variable in a new copy and those of other functions."""
+        others = [each for key, each in self._copies.items() if key != name]
+        for other in others if copy.is_separate else ():
+            copy.share(other)
+        for other in others:
+            other.release_outdated(copy)
+        if others:
+            copy.install()
+
+    def _reassigned(self, copy: _Copy, addresses: Mapping[str, int]) -> set[_Name]:
+        """Return the globals that the driver has assigned again since another lambda read them.
+
+        No name shows whether a lambda is an edit of an earlier one, so this stands for an edit.
+        """
+        found = set()
+        for variable, address in addresses.items():
+            name, digest = (copy.function.__module__, variable), copy.digest.without_lines()
+            earlier_address, earlier_digest = self._lambdas.get(name, (address, digest))
+            if address != earlier_address and digest != earlier_digest:
+                found.add(name)
+            self._lambdas[name] = address, digest
+        return found
 
     def _switch_to(self, copy: _Copy | None) -> None:
         """Find what the calls in the last copy have changed in place."""
@@ -308,26 +547,49 @@ class WorkerGlobals:
                 continue
             if scanner.digest(value) != last.digests[name]:
                 scopes = tuple(e for e in last.reaches[name].values() if isinstance(e.owner, str))
-                self._changes[name] = _Change(value, {**last.digests}, scopes)
+                self._changes[name] = _Change(value, last.versions(), scopes)
 
-    def _resolve_conflicts(self, copy: _Copy) -> None:
-        """Give up each change if the driver has changed its variable, or one beside it."""
-        sent = {
-            name: digest
-            for name, digest in copy.digests.items()
+    def _resolve_conflicts(self, copy: _Copy, reassigned: Container[_Name]) -> None:
+        """Give up each change if the driver has changed its variable, or anything beside it."""
+        if self._changes.keys().isdisjoint(copy.digests):
+            return
+        sent = copy.versions(
+            name
+            for name, value in copy.values.items()
             if (change := self._changes.get(name)) is None
-            or (change.origin is not None and change.value is not copy.values[name])
-        }
+            or (change.origin is not None and change.value is not value)
+        )
         for name in self._changes.keys() & sent.keys():
             origin = self._changes[name].origin or {}
             edited = [each for each in sent if origin.setdefault(each, sent[each]) != sent[each]]
+            if name in edited or name in reassigned:
+                edited = [name]
             if not edited:
                 continue
-            del self._changes[name]
-            self._copies.clear()
-            if name not in self._warned:
+            value = self._changes.pop(name).value
+            self._copies = {k: each for k, each in self._copies.items() if name not in each.values}
+            if name in self._warned:
+                continue
+            changed = _Scanner().digest(value).without_lines()
+            is_read = changed.without_cache() == origin[name].without_cache()
+            if not is_read and changed.has_library_objects and origin[name] == sent[name]:
+                is_read = _is_same_content(value, copy.values[name])
+            if not is_read:
                 self._warned.add(name)
-                print(_conflict_text(name, edited), file=sys.stderr)
+                print(_conflict_text(name, changed, edited[0], origin, sent), file=sys.stderr)
+
+
+def with_addresses(function: Any) -> Any:
+    """Return a function to send. A lambda gets the driver's id() of each object that it reads."""
+    inner = function.func if type(function) is partial else function
+    if type(inner) is not FunctionType or inner.__name__ != "<lambda>":
+        return function
+    values = {name: inner.__globals__.get(name) for name in global_names(inner.__code__) or ()}
+    addresses = {k: id(v) for k, v in values.items() if not (type(v) in _PLAIN or callable(v))}
+    if addresses:
+        function = partial(function)  # A worker of release 0.5 ignores its attributes.
+        vars(function).update({_ADDRESSES: addresses, "__qualname__": inner.__qualname__})
+    return function
 
 
 def _flattened(table: Mapping[type, Any]) -> dict[type, Any]:
@@ -339,18 +601,53 @@ def _flattened(table: Mapping[type, Any]) -> dict[type, Any]:
     return merged
 
 
-def _conflict_text(name: _Name, edited: list[_Name]) -> str:
-    if name in edited:
-        return (
+@lru_cache(maxsize=knobs.memoized(256))
+def _without_lines(code: CodeType) -> CodeType:
+    """Return code that is equal for a function that has only moved in its file or cell."""
+    constants = (_without_lines(x) if type(x) is CodeType else x for x in code.co_consts)
+    return code.replace(co_firstlineno=1, co_linetable=b"", co_consts=tuple(constants))
+
+
+def _is_immutable(value: Any) -> bool:
+    is_dtype = type(value).__module__ == "numpy.dtypes"
+    return is_dtype or isinstance(value, _IMMUTABLE) or _is_imported(value)
+
+
+def _is_same_content(*values: Any) -> bool:
+    """Compare values without the caches and the memory layout of frames and arrays."""
+    return len({ContentHasher(lambda _handle: None).hash(each) for each in values}) == 1
+
+
+def _conflict_text(
+    name: _Name,
+    changed: _Digest,
+    edited: _Name,
+    origin: Mapping[_Name, _Digest],
+    sent: Mapping[_Name, _Digest],
+) -> str:
+    drops = f"so a worker drops its changes to {name[1]!r}, which may depend on it"
+    if name == edited:
+        text = (
             f"zray: the driver and a worker have both changed the global {name[1]!r}, and"
             " the worker now continues with the driver's value. Pass that value as an"
             " argument, or give the worker a global of its own"
         )
-    return (
-        f"zray: the driver has changed the global {edited[0][1]!r}, so a worker drops its changes"
-        f" to {name[1]!r}, which may depend on it. To keep them, pass {edited[0][1]!r} as an"
-        " argument"
-    )
+    elif sent[edited].code:
+        text = f"zray: the driver has edited {edited[1]!r}, {drops}"
+    else:
+        text = (
+            f"zray: the driver has changed the global {edited[1]!r}, {drops}. To keep them, pass"
+            f" {edited[1]!r} as an argument"
+        )
+    for each, after in (name, changed), (edited, sent[edited]):
+        before = origin[each]
+        is_opaque = before.has_library_objects and after.has_library_objects
+        if after != before and (is_opaque or after.without_cache() == before.without_cache()):
+            return (
+                f"{text}. zray cannot tell whether the program has changed {each[1]!r}, or has only"
+                " filled a cache in it by reading it"
+            )
+    return text
 
 
 def _is_stateless(function: Any) -> bool:
