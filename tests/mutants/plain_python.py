@@ -22,8 +22,8 @@ PLAIN_PYTHON = (
     Fault(
         "plain-python: a Pool ignores the edit of a mapped function",
         "zray/util/worker_globals.py",
-        "(found | self._functions)",
-        "found",
+        "in self._functions.items()",
+        "in ()",
         "tests/cluster/test_lasting_globals.py -k edited_function",
     ),
     Fault(

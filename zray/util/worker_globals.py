@@ -24,6 +24,7 @@ from collections import ChainMap, defaultdict
 from collections.abc import Collection, Container, Generator, Iterable, Mapping
 from enum import Enum
 from functools import cached_property, lru_cache, partial
+from operator import attrgetter
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -42,6 +43,7 @@ _CODE = (FunctionType, classmethod, staticmethod, property)
 _IMMUTABLE = (tuple, frozenset, type, Enum, datetime.date, datetime.tzinfo)
 _LARGE_BYTES = knobs.tunes(1024)
 """The copies share a variable whose pickle is larger."""
+_code_of = attrgetter("__code__")
 _ADDRESSES = "zray_addresses"
 _SPECIAL = (Enum, MethodType, BuiltinFunctionType)
 """The instances that the by-value pickler reduces in its own way."""
@@ -127,13 +129,16 @@ class _Kind(NamedTuple):
     @staticmethod
     def of(cls: type) -> _Kind:
         if not cls.__dictoffset__:
-            return _Kind()
+            return _PLAIN_KIND
         members = (each for base in cls.__mro__ for each in vars(base).items())
         cached = {name for name, member in members if isinstance(member, cached_property)}
         has_hooks = FunctionType in (type(getattr(cls, name)) for name in _HOOKS)
         is_standard = cls.__module__.partition(".")[0] in sys.stdlib_module_names
         is_users = is_users_class(cls)
         return _Kind(has_hooks, cached, is_users, not (is_users or is_standard))
+
+
+_PLAIN_KIND = _Kind()
 
 
 class _Scanner(_ByValuePickler):  # type: ignore[misc]
@@ -168,15 +173,13 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
         self.memo = dict[int, Any]()
         if (content := self._hash_of(value)) is None:
             return _UNPICKLABLE
-        digest = _Digest(
-            content,
-            self._file.nbytes,
-            tuple(each.__code__ for each in self.functions),
-            tuple(self._classes),
-            b"",
-            bool(self.functions) or any(k.has_hooks and k.is_users for k in self._kinds.values()),
-            any(each.is_installed for each in self._kinds.values()),
-        )
+        has_hidden_state, has_library_objects = bool(self.functions), False
+        for kind in self._kinds.values():
+            has_hidden_state |= kind.has_hooks and kind.is_users
+            has_library_objects |= kind.is_installed
+        code, classes = (*map(_code_of, self.functions),), tuple(self._classes)
+        traits = has_hidden_state, has_library_objects
+        digest = _Digest(content, self._file.nbytes, code, classes, b"", *traits)
         while digest.cached is not None and any(self._cached):  # A result may have its own.
             results, self._cached = self._cached, []
             digest = digest._replace(cached=self._hash_of((digest.cached, results)))
@@ -299,7 +302,7 @@ class _Copy:
             (f"{each.__module__} {each.__code__.co_qualname}", each.__qualname__): (
                 _Digest(None, code=(each.__code__,))  # What a closure has captured is a value.
                 if "<" in each.__qualname__
-                else (self.digest if each is function else outer.digest(each))._replace(classes=())
+                else (self.digest if each is function else outer.digest(each))
             )
             for each in functions
             if each.__name__ != "<lambda>"
@@ -314,7 +317,8 @@ class _Copy:
             if isinstance(owner, type) and "<" not in owner.__qualname__:
                 name = owner.__module__, f"{owner.__qualname__}.{variable}"
                 found[name] = digest._replace(classes=())
-        return {name: each.without_lines() for name, each in (found | self._functions).items()}
+        found |= {name: each._replace(classes=()) for name, each in self._functions.items()}
+        return {name: each.without_lines() for name, each in found.items()}
 
     def differences(self, other: _Copy) -> set[_Name]:
         """Return the variables to which the other copy gives another value."""
@@ -527,11 +531,14 @@ class WorkerGlobals:
 
         No name shows whether a lambda is an edit of an earlier one, so this stands for an edit.
         """
-        found = set()
+        found, digest = set(), copy.digest
         for variable, address in addresses.items():
-            name, digest = (copy.function.__module__, variable), copy.digest.without_lines()
+            name = copy.function.__module__, variable
             earlier_address, earlier_digest = self._lambdas.get(name, (address, digest))
-            if address != earlier_address and digest != earlier_digest:
+            if (
+                address != earlier_address
+                and digest.without_lines() != earlier_digest.without_lines()
+            ):
                 found.add(name)
             self._lambdas[name] = address, digest
         return found
