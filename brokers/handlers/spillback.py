@@ -242,6 +242,7 @@ class SpillbackHandlers:
             is_recovery=message.was_lost,
             is_standing=message.is_standing,
             replaces=message.replaces,
+            queued_s=message.queued_s,
             now=self._loop.now,
         )
 
@@ -277,6 +278,7 @@ class SpillbackHandlers:
                 command.is_recovery,
                 command.is_standing,
                 command.replaces,
+                command.queued_s,
             ),
         )
         if not sent:

@@ -14,6 +14,7 @@ Files (P = pure state machine, S = does I/O):
     state.py               P  the workers, queues and resources that all parts share
     fair_share.py          P  the rule that hands out resources: dominant resource fairness
     claims.py              P  presents all waiting work to that rule, and records its result
+    epochs.py              P  bounds the wait of an actor for the tasks that it would shut out
     holders.py             P  each job's share, and the resources that will become free
     kept_grants.py         P  keeps the resources of a crashed actor for its restart
     worker_requests.py     P  assigns whole workers to actors and to other nodes

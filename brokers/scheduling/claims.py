@@ -14,24 +14,25 @@ from math import inf
 
 from msgspec import Struct
 
+from zray.protocol.ids import number_of, owner_of
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 from ..processes.jobs import Environment, job_of
+from ..resources.bundles import is_cpu
 from ..resources.node_resources import Grant
+from .epochs import IN_TRANSIT_S, Epochs
 from .exiting_workers import ExitingWorkers
 from .fair_share import Allotment, Claim
 from .feasibility import Feasibility
 from .holders import PATIENCE_S, Holders
 from .state import SchedulerState
-from .types import SchedulingKey, WorkerRequest, WorkerState
+from .types import Range, SchedulingKey, WorkerRequest, WorkerState
 
 OVERDUE_ROUNDS = 16
 """A claim is overdue after its own job has passed it this often for each CPU. A reservation wastes
 about half a round, so a job that is alone loses about 3 % to its larger tasks."""
 _OTHER_JOB_WEIGHT = 4
 """A start of another job counts this many times."""
-_IN_TRANSIT_S = 0.25
-"""The children of a blocked task, and the tasks behind it, reach the queue within this time."""
 _WORKER_START_S = 1.0
 """Resources stay idle this long for a worker that starts. Packages may take minutes to install."""
 
@@ -58,6 +59,8 @@ class Claims:
         """By placement group."""
         self.reserved: dict[str, int] = {}
         """The free units that stay idle for larger claims."""
+        self._passed_shares: dict[Hashable, float] = {}
+        """Those of the last claims. Work that waits alone has no claim, but must keep its age."""
         self._has_started = self._is_outdated = False
         self._turns = itertools.count()
         cpus = max(1, state.resources.total.get(CPU, 0) // RESOURCE_UNITS)
@@ -75,6 +78,7 @@ class Claims:
             keys = [key for key in keys if self._feasibility.may_run_here(key.where, key.amounts)]
         if not (state.runs_work and (has_requests or len(keys) + rivals > 1)):
             if self.by_name or self.reserved:
+                self._passed_shares = {name: c.passed_share for name, c in self.by_name.items()}
                 self.by_name, state.allowances, self.reserved = {}, {}, {}
             return
         self.by_name = {claim.name: claim for claim in self._collect(keys) if claim.needs}
@@ -106,9 +110,23 @@ class Claims:
             # A task that polls for the actor blocks again and again, but starts nothing.
             is_advancing = state.now - max(claim.since, claim.yielded_at) < PATIENCE_S
             workers = self._workers_of(claim.job) if claim.is_yielding and is_advancing else ()
-            claim.count = int(has_memory and not any(map(self._has_just_blocked, workers)))
+            blocked = {each.process for each in workers if self._has_just_blocked(each)}
+            claim.count = int(has_memory and not (blocked and blocked - self._creators()))
             yield claim
         yield from self._collect_bundles(keys)
+
+    def _creators(self) -> set[bytes]:
+        """Return the creators of the waiting actors, and the ancestors of their tasks."""
+        state = self._state
+        creators: set[bytes] = set()
+        for request in state.worker_requests:
+            process: bytes | None = owner_of(request.actor)
+            while process and process not in creators:
+                creators.add(process)
+                if (worker := state.workers.get(process)) is not None:
+                    work = worker.outstanding
+                    process = work[0].task_class.client if work else worker.lessee
+        return creators
 
     def _collect_bundles(self, keys: list[SchedulingKey]) -> Iterator[Claim]:
         state = self._state
@@ -117,7 +135,7 @@ class Claims:
                 needs = sum(map(Counter, request.parts), Counter[str]())
                 claim = Claim(request, request.job, needs, needs, next(self._turns), state.now)
                 claim.parts, claim.is_lasting = request.parts, True
-            claim.is_yielding = self._shuts_out(claim, keys)
+            claim.is_yielding = self._must_yield(claim, keys)
             yield claim
 
     def _collect_requests(self, keys: list[SchedulingKey]) -> Iterator[Claim]:
@@ -128,7 +146,8 @@ class Claims:
             if not needs or request.has_kept_grant:
                 continue
             # Of a thousand equal actors that do not fit, only the first matters.
-            kind = (request.env, request.is_restart, *needs.items(), *request.resources.items())
+            sizes = *needs.items(), *request.resources.items()
+            kind = request.env, request.is_restart, request.is_for_tasks, sizes
             if kind in full and not request.is_remote:
                 continue
             if not self._feasibility.may_run_here(request.where, needs):
@@ -141,8 +160,8 @@ class Claims:
             )
             claim.requester, claim.is_lasting = request.requester, not request.is_for_tasks
             claim.is_restart, claim.is_recovery = request.is_restart, request.is_recovery
-            may_yield = claim.is_lasting and not (request.is_restart or request.is_admitted)
-            claim.is_yielding = may_yield and request.follows_tasks and self._shuts_out(claim, keys)
+            may_yield = request.follows_tasks and not (request.is_restart or request.is_admitted)
+            claim.is_yielding = may_yield and claim.is_lasting and self._must_yield(claim, keys)
             yield claim
 
     def _claim(
@@ -151,7 +170,9 @@ class Claims:
         state = self._state
         claim = self.by_name.get(name)
         if claim is None:
-            return Claim(name, job_of(env), needs, holds, next(self._turns), state.now, env)
+            claim = Claim(name, job_of(env), needs, holds, next(self._turns), state.now, env)
+            claim.passed_share = self._passed_shares.pop(name, 0.0)
+            return claim
         claim.needs, claim.holds = needs, holds
         is_late = claim.is_stalled or state.now - claim.allotted_at > _WORKER_START_S
         claim.is_stalled = is_late and not state.has_idle(env)
@@ -166,11 +187,11 @@ class Claims:
             return {CPU: amounts[CPU]} if CPU in amounts else {}
         return amounts
 
-    def _shuts_out(self, claim: Claim, keys: list[SchedulingKey]) -> bool:
-        """Return whether tasks of a lasting claim's job fit this node only without it.
+    def _must_yield(self, claim: Claim, keys: list[SchedulingKey]) -> bool:
+        """Return whether a lasting claim waits for tasks that fit this node only without it.
 
-        They might then wait for ever. Later tasks count too, because a task arrives only after its
-        arguments.
+        They might otherwise wait for ever. Later tasks count too, because a task arrives only after
+        its arguments. Nearly all tasks need CPUs, so only the wait for other resources is bounded.
         """
         state = self._state
         if not claim.holds:
@@ -179,13 +200,53 @@ class Claims:
             blocked = {each.process for each in self._workers_of(claim.job) if each.blocked}
             if blocked and blocked - {client for client, _number in state.classes}:
                 return False  # A task without children may be waiting for this very actor.
-        sizes = self.task_sizes(claim.job, keys)
-        for amounts in {tuple(each.items()): each for each in sizes}.values():
-            if not claim.holds.keys().isdisjoint(amounts) and self.holders.can_fit(amounts):
-                parts = [*(claim.parts or (claim.holds,)), amounts]
-                if not self.holders.can_fit(Counter(claim.holds) + Counter(amounts), parts):
+        sizes = {tuple(each.items()): each for each in self.task_sizes(claim.job, keys)}
+        shut_out = []
+        for amounts in sizes.values():
+            if self._shuts_out(claim, amounts):
+                if not self._shuts_out(claim, {k: n for k, n in amounts.items() if not is_cpu(k)}):
                     return True
-        return False
+                shut_out.append(amounts)
+        if not shut_out:
+            return False
+        claim.epochs = claim.epochs or Epochs(state.now)
+        return claim.epochs.must_wait(self._watermark(claim.job, shut_out, keys), state.now)
+
+    def _shuts_out(self, claim: Claim, amounts: Mapping[str, int]) -> bool:
+        if claim.holds.keys().isdisjoint(amounts) or not self.holders.can_fit(amounts):
+            return False
+        parts = [*(claim.parts or (claim.holds,)), amounts]
+        return not self.holders.can_fit(Counter(claim.holds) + Counter(amounts), parts)
+
+    def _watermark(
+        self, job: str, sizes: list[Mapping[str, int]], keys: list[SchedulingKey]
+    ) -> float:
+        """Return the arrival time of the job's oldest unfinished task of one of these sizes."""
+        times = [
+            self.queued_at(key) for key in keys if _is_of(job, key.env) and key.amounts in sizes
+        ]
+        for request in self._state.worker_requests:
+            if request.is_for_tasks and _is_of(job, request.env) and request.resources in sizes:
+                times.append(request.queued_at)
+        for worker, grant in self._workers_of(job).items():
+            if worker.outstanding and not worker.blocked and grant.amounts in sizes:
+                times.append(self._arrived_at(worker.outstanding[0]))
+        return min(times, default=inf)
+
+    def queued_at(self, key: SchedulingKey) -> float:
+        """Return the arrival time of a key's oldest queued task, or inf if it has none."""
+        queue = self._state.queues.by_key.get(key)
+        # Nested tasks go to the front, so the oldest task may be at the back.
+        return min(self._arrived_at(queue[0]), self._arrived_at(queue[-1])) if queue else inf
+
+    def _arrived_at(self, work: Range) -> float:
+        """Return -inf for tasks from before a waiting actor, whose arguments may have been late."""
+        for request in self._state.worker_requests:
+            is_rival = not request.resources.keys().isdisjoint(work.scheduling_key.amounts)
+            if is_rival and owner_of(request.actor) == work.task_class.client:
+                # One counter numbers the tasks and the actors of a process.
+                return -inf if work.first < number_of(request.actor) else work.submitted_at
+        return work.submitted_at
 
     def task_sizes(self, job: str, keys: list[SchedulingKey]) -> list[Mapping[str, int]]:
         """Return the amounts of a job's waiting and running tasks."""
@@ -208,7 +269,7 @@ class Claims:
         }
 
     def _has_just_blocked(self, worker: WorkerState) -> bool:
-        return worker.blocked and self._state.now - worker.blocked_at < _IN_TRANSIT_S
+        return worker.blocked and self._state.now - worker.blocked_at < IN_TRANSIT_S
 
     def serve_bundles(self) -> None:
         """Settle the bundle requests that have their turn, or that cannot fit any more."""
@@ -227,6 +288,7 @@ class Claims:
     def started(self, name: Hashable) -> None:
         """Record that a claim has taken its resources once."""
         if (claim := self.by_name.get(name)) is None:
+            self._passed_shares.pop(name, None)
             return
         allowances, self._has_started = self._state.allowances, True
         self._age_others(claim)
@@ -237,6 +299,7 @@ class Claims:
             claim.turn = next(self._turns)
         claim.since, claim.allotted_at, claim.passed = self._state.now, inf, 0
         claim.is_reserving = claim.is_overdue = False
+        claim.passed_share = 0.0
         if not claim.count:
             self.withdraw(name)
 
@@ -255,6 +318,8 @@ class Claims:
             if claim.job == winner.job:
                 claim.yielded_at = self._state.now
             claim.passed += 1 if claim.job == winner.job else _OTHER_JOB_WEIGHT
+            taken = {name: winner.holds.get(name, 0) for name in claim.needs}
+            claim.passed_share += self.holders.dominant_share(taken)
             if claim.passed >= self._overdue_after and not claim.is_overdue:
                 claim.passed, claim.is_overdue = 0, not self.is_served(claim)
 
@@ -283,6 +348,12 @@ class Claims:
         if claim.can_fit is None:
             claim.can_fit = self.holders.can_fit(claim.needs, claim.parts)
         return claim.can_fit
+
+    def bounded_waits(self, job: str) -> list[Claim]:
+        """Return the claims of a job that yield to its tasks until their epochs end."""
+        return [
+            c for c in self.by_name.values() if c.is_yielding and c.epochs and c.job in ("", job)
+        ]
 
     def others_wait(self, key: SchedulingKey) -> bool:
         """Return whether the workers with this key must free their resources after each range."""

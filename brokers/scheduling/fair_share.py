@@ -12,9 +12,11 @@ DRF alone would starve two kinds of claims:
 - A claim of a job whose actors have a large share never has the turn. After it has been passed
   over often enough, it is *overdue* and goes first (aging).
 
-A reservation leaves resources idle. A claim therefore holds back its own job only once it is
-overdue, and reserves nothing unless the end of running tasks will let it fit (holders.py). Work
-that is much shorter than those tasks passes it too (backfilling), because that delays it little.
+A reservation leaves resources idle, and may hold back the partner that a running task waits for. A
+claim therefore holds back other jobs only after a whole node's worth of work has passed it, and its
+own job only once it is overdue. It reserves nothing unless the end of running tasks will let it fit
+(holders.py). Work that is much shorter than those tasks passes it too (backfilling), because that
+delays it little.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from msgspec import Struct
 from ..processes.jobs import Environment
 from ..resources.bundles import group_of, is_cpu, without_group
 from ..resources.node_resources import ResourceSet
+from .epochs import Epochs
 from .holders import Account, Holders
 
 _BACKFILL_TASKS, _REPORT_DELAY_S = 8, 0.05
@@ -72,8 +75,12 @@ class Claim(Struct, eq=False):
     is_overdue: bool = False
     passed: int = 0
     """The weighted number of starts that have taken resources which the claim needs."""
+    passed_share: float = 0.0
+    """The sum of the shares of those resources that these starts have taken."""
     yielded_at: float = 0.0
     """The time of the last such start of its own job."""
+    epochs: Epochs | None = None
+    """Set once the claim has shut out tasks by resources other than CPUs."""
     allotted_at: float = inf
     """The time since which the claim has lacked only a worker."""
     can_fit: bool | None = None
@@ -170,7 +177,7 @@ class Allotment:
 
     def _holds_back(self, first: Claim, later: Claim) -> bool:
         """Return whether a claim that does not fit reserves what a later one would take."""
-        if first.job == later.job and not first.is_urgent:
+        if not first.is_urgent and (first.job == later.job or first.passed_share < 1):
             return False
         left, holders = self._left, self._holders
         if not any(

@@ -24,7 +24,7 @@ Account = tuple[str, bytes]
 _Amounts = Mapping[str, int]
 
 PATIENCE_S = 5.0
-"""A reservation counts on a task for this long, or for twice the longest task of its job."""
+"""A reservation counts on a task for this long, or for longer than its job's longest task."""
 
 
 class Holders:
@@ -40,9 +40,10 @@ class Holders:
 
     def task_ended(self, worker: WorkerState) -> None:
         """Learn from the duration of the task that a worker has just ended."""
-        job, patience_s = job_of(worker.env), 2 * (self._state.now - worker.awaited_since)
-        if patience_s > self.patience_s(job):
-            self._patience_s[job] = patience_s
+        job, took_s = job_of(worker.env), self._state.now - worker.awaited_since
+        # A reservation may have stalled the task until the limit, so only the excess counts twice.
+        if (excess_s := took_s - self.patience_s(job)) > 0:
+            self._patience_s[job] = took_s + excess_s
 
     def forget_jobs(self) -> None:
         """Forget the jobs that have neither workers nor tasks here."""

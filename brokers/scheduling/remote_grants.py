@@ -120,6 +120,7 @@ class RemoteGrants:
         is_recovery: bool = False,
         is_standing: bool = False,
         replaces: bytes | None = None,
+        queued_s: float | None = None,
     ) -> None:
         """Handle REQUEST_WORKER: grant a worker, queue the request, or refuse it.
 
@@ -136,6 +137,8 @@ class RemoteGrants:
             name, placement, resources, env, requester=requester, is_recovery=is_recovery
         )
         request.is_for_tasks = not for_actor
+        if queued_s is not None:
+            request.queued_at = now - queued_s
         if replaces is not None and self._is_kept_for(requester, replaces):
             self._kept_grants.keep(name, self._kept_grants.by_name.pop(replaces))
             self._kept_grants.attach(request)
@@ -342,7 +345,12 @@ class RemoteGrants:
             preloads = bool(preload_of(dict(pending.request.env)))
             has_just_won = claim is not None and pending.is_standing and not claim.is_stalled
             return preloads or pending.request.has_kept_grant or has_just_won
-        return pending.is_standing and claim is not None and self._claims.awaits_tasks(claim)
+        if claim is None or not pending.is_standing:
+            return False
+        yielding = self._claims.bounded_waits(claim.job)
+        if yielding and self._claims.is_served(claim):
+            return False  # The requester asks again, and so reports the age of its tasks anew.
+        return claim in yielding or self._claims.awaits_tasks(claim)
 
     def _revoke_for(self, claim: Claim, held: Mapping[Account, Counter[str]], now: float) -> None:
         """Revoke the leases whose resources would go to this claim."""

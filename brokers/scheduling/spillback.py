@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import replace
+from math import isfinite
 
 from msgspec import Struct
 
@@ -669,7 +670,7 @@ class Spillback:
                 avoid.add(node)
                 continue
             table.record_sent(node, 0.0, now, demand.placement)
-            self._send(_RemoteRequest(node, demand, False))
+            self._send(_RemoteRequest(node, demand, False), now)
             count -= 1
         return count
 
@@ -686,7 +687,7 @@ class Spillback:
             node = choose(request, table, seed=self._next_request, now=now, avoid=avoid)
             if node is None or node in avoid:
                 return
-            self._send(_RemoteRequest(node, demand, True))
+            self._send(_RemoteRequest(node, demand, True), now)
             avoid.add(node)
 
     def _worth_waiting_for(self, demand: _Demand, now: float) -> set[bytes]:
@@ -710,11 +711,12 @@ class Spillback:
         """Ask for the resources that another node has kept for a restarting actor."""
         key = SchedulingKey(request.resources, request.env, request.where)
         demand = _Demand(key, request.resources, 1, False, request)
-        self._send(_RemoteRequest(node, demand, False), dead_worker)
+        self._send(_RemoteRequest(node, demand, False), self._state.now, dead_worker)
 
-    def _send(self, request: _RemoteRequest, replaces: bytes | None = None) -> None:
+    def _send(self, request: _RemoteRequest, now: float, replaces: bytes | None = None) -> None:
         number, self._next_request = self._next_request, self._next_request + 1
         self.requests[number], demand = request, request.demand
+        queued_s = now - self._claims.queued_at(demand.key)
         self._state.commands.append(
             RequestRemoteWorker(
                 request.node,
@@ -727,6 +729,7 @@ class Spillback:
                 is_recovery=demand.key.is_recovery,
                 is_standing=request.is_waiting,
                 replaces=replaces,
+                queued_s=max(0.0, queued_s) if isfinite(queued_s) else None,
             )
         )
 

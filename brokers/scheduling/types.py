@@ -565,6 +565,8 @@ class WorkerRequest(Struct):
     """The actor's name, from which SPREAD derives the node of a shard."""
     is_for_tasks: bool = False
     """Another node wants the worker for tasks, so one that has run others will do."""
+    queued_at: float = float("-inf")
+    """The arrival time of the oldest of those tasks, or -inf if they precede every actor."""
     is_admitted: bool = False
     """`placement` has been free at the request's turn, so only `resources` still count."""
     has_kept_grant: bool = False
@@ -688,6 +690,8 @@ class RequestRemoteWorker(Struct):
     """This node goes on looking for a free worker, so the request need not time out."""
     replaces: bytes | None = None
     """The dead worker of a restarting actor."""
+    queued_s: float | None = None
+    """See REQUEST_WORKER."""
 
 
 class WithdrawRequest(Struct):

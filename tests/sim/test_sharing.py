@@ -55,6 +55,21 @@ def two_nodes(cluster, *places, cpus=4):
     return [nodes.get(each) or cluster.remote(*nodes.values()) for each in places]
 
 
+ONE_OF = {
+    "CPU": {"num_cpus": 1},
+    "GPU": {"num_cpus": 0, "num_gpus": 1},
+    "slot": {"num_cpus": 0, "resources": {"slot": 1}},
+}
+
+
+def driver_of_one_worker_node(cluster, place):
+    """Start a node with two of each resource, and return the node for a driver."""
+    head = cluster.start(2, {"GPU": 2, "slot": 2, "worker node": 1})
+    return (
+        head if place == "head" else cluster.start(0) if place == "other" else cluster.remote(head)
+    )
+
+
 def completions_until(cluster, request):
     before = len(cluster.notes)
     kept = request()
@@ -71,8 +86,14 @@ class Service:
         return programs.getpid()
 
 
+@zray.remote(num_cpus=0)
+class Caller:
+    def call(self, function, *arguments):
+        return function(*arguments)
+
+
 def actor(cpus=None, **options):
-    handle = Service.options(num_cpus=cpus, **options).remote()
+    handle = Service.options(**{"num_cpus": cpus, **options}).remote()
     zray.get(handle.pid.remote(), timeout=40)
     return handle
 
@@ -322,3 +343,176 @@ def test_a_waiting_prepare_that_makes_no_claim_is_answered_at_once(cluster):
         assert not groups.reservations.waiting
     with cluster.driver(laptop):
         task(1)
+
+
+@combinations("later, resource, place", [6, 100], ["CPU", "GPU", "slot"], PLACES)
+@scenario
+def test_tasks_before_and_after_a_pool_of_actors_all_finish(cluster, later, resource, place):
+    with cluster.driver(driver_of_one_worker_node(cluster, place)):
+        options = ONE_OF[resource]
+        refs = submit("earlier", 0.2, count=6, **options)
+        advance(cluster, "earlier", 1)
+        _pool = [Service.options(**options).remote() for _ in range(2)]
+        zray.get(refs + submit("later", 0.1, count=later, **options), timeout=30)
+
+
+@combinations("resource, place", ["CPU", "GPU", "slot"], PLACES)
+@scenario
+def test_actors_wait_for_chains_of_earlier_tasks(cluster, resource, place):
+    with cluster.driver(driver_of_one_worker_node(cluster, place)):
+        options = ONE_OF[resource]
+        refs = submit("earlier", 0.3, count=6, **options)
+        for _ in range(8):
+            refs = [trial.options(**options).remote(each, 0.3) for each in refs]
+        advance(cluster, "earlier", 1)
+        pool = [Service.options(**options).remote() for _ in range(2)]
+        zray.get(refs + [each.pid.remote() for each in pool], timeout=30)
+
+
+@combinations("resource, place", ["GPU", "slot"], PLACES)
+@scenario
+def test_a_long_task_does_not_use_up_the_wait_of_an_actor(cluster, resource, place):
+    with cluster.driver(driver_of_one_worker_node(cluster, place)):
+        options = ONE_OF[resource]
+        _first = actor(**options)
+        refs = [trial.options(**options).remote("long", 4)]
+        cluster.sleep(0.5)
+        _second = Service.options(**options).remote()
+        cluster.sleep(2.5)
+        zray.get(refs + submit("later", 0.3, count=20, **options), timeout=30)
+
+
+def ask_for_pool(resource):
+    pool = [Service.options(**ONE_OF[resource]).remote() for _ in range(2)]
+    return [each.pid.remote() for each in pool], lambda: [*map(zray.kill, pool)]
+
+
+def ask_for_group(resource):
+    made = placement_group([{resource: 2}])
+    return [made.ready()], lambda: remove_placement_group(made)
+
+
+def evaluate(resource):
+    refs, release = ask_for_pool(resource)
+    zray.get(refs)
+    release()
+
+
+def ask_in_task(resource, **options):
+    return [programs.call.options(**options).remote(evaluate, resource)], int
+
+
+ASKERS = {
+    "itself": ask_for_pool,
+    "group": ask_for_group,
+    "task": ask_in_task,
+    "task beside the resources": functools.partial(ask_in_task, resources={"worker node": 1}),
+    "actor": lambda resource: ([Caller.remote().call.remote(evaluate, resource)], int),
+}
+
+
+def keep_in_flight(window, resource, asker):
+    """Replace each finished task until the asker has been served, and return their number."""
+    task = trial.options(**ONE_OF[resource])
+    pending = [task.remote("stream", 0.1) for _ in range(window)]
+    count, refs = -10, None
+    while count < 300 and (refs is None or zray.wait(refs, num_returns=len(refs), timeout=0)[1]):
+        done, pending = zray.wait(pending, timeout=0.1)
+        pending += [task.remote("stream", 0.1) for _ in done]
+        count += len(done)
+        if refs is None and count >= 0:
+            refs, release = ASKERS[asker](resource)
+    release()
+    zray.get(pending + refs, timeout=10)
+    return count
+
+
+@combinations("place, resource, window", PLACES, ["GPU", "slot"], [2, 8])
+@pytest.mark.parametrize("asker", ASKERS)
+@scenario
+def test_actors_do_not_starve_behind_later_tasks(cluster, asker, place, resource, window):
+    with cluster.driver(driver_of_one_worker_node(cluster, place)):
+        assert keep_in_flight(window, resource, asker) <= 100
+
+
+@pytest.mark.parametrize("asker", sweep(ASKERS, in_ci=2))
+@scenario
+def test_actors_do_not_starve_behind_the_later_tasks_of_a_task(cluster, asker):
+    with cluster.driver(driver_of_one_worker_node(cluster, "head")):
+        assert zray.get(programs.call.remote(keep_in_flight, 8, "GPU", asker)) <= 100
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+@scenario
+def test_actors_do_not_wait_for_the_task_that_has_created_them(cluster, depth):
+    def train(depth):
+        if depth:
+            return zray.get(programs.call.options(num_cpus=1).remote(train, depth - 1))
+        task(1)
+        began = programs.now()
+        evaluate("CPU")
+        return programs.now() - began
+
+    with cluster.driver(cluster.start(2)):
+        one_round = programs.call.options(num_cpus=1)
+        waits_s = [zray.get(one_round.remote(train, depth)) for _ in range(5)]
+        assert sorted(waits_s)[2] < 0.2, waits_s
+
+
+def rank(round_number, number, count):
+    programs.note((round_number, number))
+    for each in range(count):
+        programs.await_note((round_number, each))
+    programs.sleep(0.1)
+
+
+@combinations("ranks, cpus, place", [2, 4], [1, 0.5], ["head", "laptop"])
+@scenario
+def test_a_reservation_does_not_stall_tasks_that_wait_for_each_other(cluster, ranks, cpus, place):
+    head, count = cluster.start(4), int(ranks / cpus)
+    start_sweep(cluster, head, seconds=0.3, num_cpus=4)
+    with cluster.driver(head if place == "head" else cluster.remote(head)):
+        for round_number in range(5):
+            began, refs = cluster.now, []
+            for number in range(count):
+                refs += [
+                    programs.call.options(num_cpus=cpus).remote(rank, round_number, number, count)
+                ]
+                programs.await_note((round_number, number))
+            zray.get(refs)
+            assert cluster.now - began < 4
+            advance(cluster, "sweep", 1)
+
+
+@scenario
+def test_the_stalls_of_a_reservation_do_not_double(cluster):
+    head = cluster.start(2)
+    start_sweep(cluster, head, seconds=0.3, num_cpus=2)
+    with cluster.driver(head):
+        small = programs.call.options(num_cpus=1)
+        stalls_s = []
+        for round_number in range(3):
+            first = small.remote(rank, round_number, 0, 2)
+            programs.await_note((round_number, 0))
+            began = cluster.now
+            for _ in range(3):  # The large task has been passed, so it reserves.
+                zray.get(trial.remote("other", 0.1))
+            zray.get([first, small.remote(rank, round_number, 1, 2)])
+            stalls_s.append(cluster.now - began)
+            advance(cluster, "sweep", 1)
+        assert 4 < min(stalls_s) <= max(stalls_s) < 9, stalls_s
+
+
+@scenario
+def test_a_large_task_passes_a_job_that_never_has_a_backlog(cluster):
+    def overlap():
+        pending = [trial.remote("sweep", 0.2)]
+        while True:
+            pending.append(trial.remote("sweep", 0.4))
+            pending = zray.wait(pending)[1]
+
+    head = cluster.start(2)
+    cluster.run(head, overlap)
+    advance(cluster, "sweep", 4)
+    with cluster.driver(head):
+        assert completions_until(cluster, lambda: task(2))[0] <= 8

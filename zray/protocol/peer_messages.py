@@ -287,7 +287,8 @@ class RequestWorker(PeerMessage, tag=115):
     placement is the resources that must be free. If may_queue is true, the request may wait for a
     second, or with is_standing for as long as tasks hold what it needs. If was_lost is true, the
     task has run before and may use the resources of blocked tasks. replaces is the dead worker
-    whose resources the receiver has kept for a restarting actor.
+    whose resources the receiver has kept for a restarting actor. queued_s is the age of the oldest
+    task that waits for the worker. Without it, the tasks count as older than every waiting actor.
     """
 
     senders = _NODES_AND_CLIENTS
@@ -300,6 +301,7 @@ class RequestWorker(PeerMessage, tag=115):
     was_lost: bool
     is_standing: bool = False
     replaces: ProcessId | None = None
+    queued_s: Seconds | None = None
 
     def is_allowed_from(self, client: NodeId) -> bool:
         # A worker of another job has that job's modules and memory.

@@ -190,3 +190,15 @@ def test_short_tasks_backfill_while_a_reservation_awaits_a_long_one(job, lost_s)
     assert node.busy_s[small] > 3 * (20 - lost_s)
     node.completions_until_start(large)
     assert node.starts[small] < 1500
+
+
+def test_an_equal_request_for_the_tasks_of_another_node_does_not_hide_an_actor():
+    node = Node(CPU=1, slot=1)
+    size, env = units({"slot": 1}), ((JOB_VARIABLE, "a"),)
+    for number in range(2):
+        node.scheduler.remote_grants.on_request(
+            b"the-peer", number, size, size, env, for_actor=False, may_wait=True, now=node.now
+        )
+        node.run(0.1)
+    assert node.actor("a", b"actor", slot=1) in node.scheduler.claims.by_name
+    assert len(node.scheduler.remote_grants.pending) == 1
