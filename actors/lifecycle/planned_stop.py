@@ -3,12 +3,18 @@
 The node decides which calls may start (brokers/actor_manager/quiescence.py). The I/O thread answers
 while calls run. Only the thread that dequeues work reports an idle worker, because no commit can be
 in progress then. The held calls have not started, so their callers send them again after a move.
+
+An admitted call may itself wait for a held one, so the stop ends only if few calls are admitted.
+Two kinds of workers' calls are seldom needed, and are *deferred* for twice as long as the others:
+the worker's own calls, such as timers, and all calls behind a client's backlog in a worker that has
+waited for a result in this round. They would start that backlog, because a mailbox keeps its order.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from math import inf
 from threading import Thread
 
 from zray.client.handover import BRIEF_S, Ending
@@ -34,6 +40,9 @@ class PlannedStop:
         self._runtime = actors.context.runtime
         self._request = _RELEASE
         self._expires_at = 0.0
+        self._round_at = 0.0
+        self._deferred_until = inf
+        self._has_waited = False
         self._ahead: list[RunningCall] = []
         self._is_step_queued = False
         self._was_busy = False
@@ -41,6 +50,10 @@ class PlannedStop:
 
     def on_quiesce(self, request: Quiesce) -> None:
         """Handle QUIESCE (I/O thread)."""
+        if request.round != self._request.round:
+            self._round_at, self._deferred_until, self._has_waited = _now(), inf, False
+        if request.admission is Admission.WORKERS:
+            self._deferred_until = min(self._deferred_until, 2 * _now() - self._round_at)
         self._request = request
         self._actors.dispatcher.callers.hold = self if request.hold_s else None
         running = self._running() if request.hold_s else []
@@ -76,14 +89,18 @@ class PlannedStop:
         waits = (
             runtime.receiver.awaited or runtime.session.callbacks or runtime.session.streams.open
         )
+        oldest = min(running, key=lambda each: each.started_at or now, default=None)
         reply = QuiesceReply(
             request.round,
             is_idle=not running,
             has_ahead=self._has_ahead(),
             is_waiting=any(waits or each.parked_for is not None for each in running),
-            longest_call_s=max([0.0, *(now - (each.started_at or now) for each in running)]),
         )
+        if oldest is not None:
+            reply.longest_call_s = max(0.0, now - (oldest.started_at or now))
+            reply.longest_call = f"{oldest.label} in {oldest.instance.description}"
         self._was_busy = True
+        self._has_waited |= reply.is_waiting
         runtime.sender.notify(reply)
 
     def _step(self) -> None:
@@ -121,6 +138,13 @@ class PlannedStop:
         admission = self._request.admission
         if admission is not Admission.NONE and not (self._request.is_needed or self._has_ahead()):
             admission = Admission.NONE
+        is_deferring = admission is Admission.WORKERS and _now() < self._deferred_until
+        if is_deferring and self._has_waited:
+            calls = [*calls]
+            if any(
+                is_external_process(each.client) and not self._may_await(each) for each in calls
+            ):
+                admission = Admission.AWAITED
         for call in calls if admission is not Admission.NONE or has_groups else ():
             for each in members_of(call):
                 if self._class_of(each) <= admission or (has_groups and self._is_overtaken(each)):
@@ -128,9 +152,16 @@ class PlannedStop:
         return None
 
     def _class_of(self, call: ActorCall) -> Admission:
-        if call.client == self._runtime.connection.process or call.target.is_awaited:
+        if call.target.is_awaited:
             return Admission.AWAITED
+        is_own = call.client == self._runtime.connection.process
+        if is_own and _now() < self._deferred_until and not self._may_await(call):
+            return Admission.ALL
         return Admission.ALL if is_external_process(call.client) else Admission.WORKERS
+
+    def _may_await(self, call: ActorCall) -> bool:
+        """Return whether a call that is ahead may need this actor. Keys mark what they await."""
+        return call.target.key is None and self._has_ahead()
 
     def _is_overtaken(self, call: ActorCall) -> bool:
         """Return whether a restart would count a call as started, because a later one has."""

@@ -15,7 +15,7 @@ import logging
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import UPGRADE_DRAIN_S
@@ -124,6 +124,12 @@ class PlannedStops:
     @property
     def is_stop_requested(self) -> bool:
         return bool(self._stop_reason)
+
+    def describe_wait(self) -> dict[str, Any] | None:
+        """Return the calls that delay this node's stop, and the time until they are interrupted."""
+        if (own := self._own) is None or self._is_stop_due:
+            return None
+        return {"calls": own.longest_calls, "left_s": max(0.0, own.deadline - self._loop.now)}
 
     def quiesce_node(self, timeout_s: float) -> None:
         """Hold the calls of all actors that would end with this node, until the timeout."""

@@ -81,5 +81,10 @@ class Quiescence:
         return max((each.longest_call_s for each in self._replies.values()), default=0.0)
 
     @property
+    def longest_calls(self) -> list[str]:
+        """The oldest running call of each busy worker."""
+        return sorted(each.longest_call for each in self._replies.values() if each.longest_call)
+
+    @property
     def is_quiescent(self) -> bool:
         return self.admission is Admission.NONE and len(self._idle) == len(self.workers)

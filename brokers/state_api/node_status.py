@@ -105,6 +105,10 @@ def _sole_journals(node: Node, _arguments: dict[str, Any]) -> list[str]:
     return [actor.hex() for actor, other in copies.items() if not other]
 
 
+def _stop_wait(node: Node, _arguments: dict[str, Any]) -> dict[str, Any] | None:
+    return node.planned_stops.describe_wait()
+
+
 def _usage_notes(node: Node) -> list[dict[str, Any]]:
     """Return {"name", "text"} for the functions and classes that use far more than requested."""
     memory_bytes = node.resources.total.get(MEMORY, 0) // RESOURCE_UNITS
@@ -463,6 +467,7 @@ _HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Any]] = {
     "actors": _actors,
     "missing_actor": _missing_actor,
     "sole_journals": _sole_journals,
+    "stop_wait": _stop_wait,
     "workers": _workers,
     "tasks": _tasks,
     "objects": _objects,

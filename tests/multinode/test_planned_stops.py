@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -122,6 +123,38 @@ def test_sigterm_lets_the_calls_of_a_shared_worker_on_the_only_node_finish(clust
     wait_until(lambda: is_held_or_gone(probe, node.node_id))
     (tmp_path / "go").touch()
     assert zray.get(ref, timeout=60) == node.node_id
+
+
+@pytest.mark.parametrize("options", [{}, {"after": 0.1}], ids=str)
+def test_a_stop_names_the_call_that_it_waits_for_and_lets_it_call_its_actor(
+    cluster, tmp_path, options
+):
+    class Consumer:
+        async def consume(self):
+            (tmp_path / "runs").touch()
+            while not (tmp_path / "go").exists():
+                await asyncio.sleep(0.02)
+            return await zray.get_runtime_context().current_actor.one.options(**options).remote()
+
+        def one(self):
+            return 1
+
+    cluster.add_node(num_cpus=1)
+    leaving = cluster.add_node(num_cpus=1, resources={"slot": 1})
+    zray.init(cluster.address)
+    consumer = zray.remote(Consumer).options(name="orders", resources={"slot": 1}).remote()
+    ref = consumer.consume.remote()
+    wait_until((tmp_path / "runs").exists, timeout_s=60)
+    cli = Path(sys.executable).with_name("zray-node")
+    pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    command = [cli, "stop", "--json", "--dir", leaving.directory]
+    with subprocess.Popen(command, text=True, **pipes) as stop:
+        assert any(re.match(r"zray-node: waiting up to \d s", line) for line in stop.stderr)
+        assert "Consumer.consume in actor 'orders'" in stop.stderr.readline()
+        (tmp_path / "go").touch()
+        assert json.load(stop.stdout)["stopped"]
+    assert stop.returncode == 0
+    assert zray.get(ref, timeout=60) == 1
 
 
 MIXED_PROGRAM = """

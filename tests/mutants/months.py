@@ -59,6 +59,27 @@ MONTHS = (
         _STOPS + "test_the_call_of_an_actor_that_cannot_move_finishes",
     ),
     Fault(
+        "months: in a planned stop, timers start as early as other calls",
+        "actors/lifecycle/planned_stop.py",
+        "if is_own and _now() < self._deferred_until and",
+        "if False and",
+        "tests/sim/test_planned_stops.py -k cuts_nothing",
+    ),
+    Fault(
+        "months: in a planned stop, a worker that has waited starts a client's backlog",
+        "actors/lifecycle/planned_stop.py",
+        "if is_deferring and self._has_waited:",
+        "if False:",
+        "tests/sim/test_planned_stops.py -k receipts",
+    ),
+    Fault(
+        "months: in a planned stop, timers never start",
+        "actors/lifecycle/planned_stop.py",
+        "2 * _now() - self._round_at",
+        "inf",
+        _STOPS + "test_a_stop_admits_the_timer_that_a_running_call_needs",
+    ),
+    Fault(
         "months: in a planned stop, a slow call stalls its shard",
         "brokers/actor_manager/planned_stops.py",
         "(is_late or is_slow)",

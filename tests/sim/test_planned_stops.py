@@ -213,6 +213,98 @@ def test_a_balancing_move_is_postponed_and_then_happens_under_load(cluster):
         assert sorted(cluster.notes[7:]) == [*range(200)]
 
 
+class Shop:
+    def __init__(self, key=None):
+        self.key = key
+
+    def order(self, timer, *others):
+        note("begins")
+        sleep(0.02)
+        if others:
+            zray.get(others[0].order.remote({}, *others[1:]))
+        if timer:
+            again = others if "every" in timer else ()
+            zray.get_runtime_context().current_actor.order.options(**timer).remote({}, *again)
+        note("ends")
+
+    def order_with_receipt(self, timer, other):
+        note("begins")
+        zray.get(other.confirm.remote(timer, zray.get_runtime_context().current_actor))
+        note("ends")
+
+    def confirm(self, timer, buyer):
+        self.order(timer)
+        buyer.node.remote()
+
+    def loop(self, timer, other):
+        self.order(timer, other)
+        zray.get_runtime_context().current_actor.loop.remote({}, other)
+
+    def node(self):
+        return here()
+
+
+@pytest.mark.parametrize("timer", [{}, {"after": 0.1}, {"every": 0.5}], ids=str)
+@pytest.mark.parametrize(
+    "kind",
+    ["keys", "chain of keys", "actors", "chain of actors", "key and actor", "receipts", "loops"],
+)
+@scenario
+def test_a_stop_is_short_and_cuts_nothing_if_all_calls_are_short(cluster, kind, timer):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        keys = keys_of(Shop, 2)
+        single = zray.remote(num_cpus=0, recovery="state", **ON_SLOT)(Shop)
+        actors = [single.remote() for _ in range(4)]
+        calls = {
+            "keys": lambda n: keys[n % 5].order.remote(timer, keys[5 + n % 3]),
+            "chain of keys": lambda n: keys[n % 5].order.remote(timer, keys[5 + n % 3], keys[9]),
+            "chain of actors": lambda n: actors[n % 2].order.remote(timer, *actors[2:]),
+            "receipts": lambda n: actors[n % 2].order_with_receipt.remote(timer, actors[2]),
+            "loops": lambda n: actors[n % 2].loop.remote(timer, actors[2]),
+            "actors": lambda n: actors[n % 2].order.remote(timer, actors[2]),
+            "key and actor": lambda n: keys[n % 5].order.remote(timer, actors[0]),
+        }
+        refs = [*map(calls[kind], range(2 if kind == "loops" else 600))]
+        zray.get(refs[:30])
+        cluster.sleep(0.2)
+        began = cluster.now
+        leave(cluster, old, "stop")
+        assert cluster.now - began < 2.5
+        assert cluster.notes.count("begins") == cluster.notes.count("ends")
+
+
+class Impatient:
+    def __init__(self, key=None):
+        self.key = key
+
+    def later(self):
+        return zray.get_runtime_context().current_actor.node.options(after=0.4).remote()
+
+    def ask_for_timer(self, other):
+        ref = zray.get(other.later.remote())
+        note("asks")
+        return zray.get(ref)
+
+    def node(self):
+        return here()
+
+
+@pytest.mark.parametrize("kind", ["actor", "key"])
+@scenario
+def test_a_stop_admits_the_timer_that_a_running_call_needs(cluster, kind):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        cls = zray.remote(num_cpus=0, **ON_SLOT)(Impatient)
+        actor, other = cls.remote(), keys_of(Impatient, 1)[0] if kind == "key" else cls.remote()
+        ref = actor.ask_for_timer.remote(other)
+        await_note("asks")
+        began = cluster.now
+        leave(cluster, old, "stop")
+        assert zray.get(ref) == old.id
+        assert cluster.now - began < 2.5
+
+
 class Ticker:
     def __init__(self, key):
         self.key = key

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from types import FrameType
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from zray import errors
 from zray.alias.activation import add_to_python_path
@@ -28,13 +28,18 @@ from zray.host.paths import to_portable
 from zray.jobs import driver_env
 from zray.launch import config, discovery, node_address
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
-from zray.protocol.limits import SHUTDOWN_GRACE_S
+from zray.protocol.limits import SHUTDOWN_GRACE_S, UPGRADE_DRAIN_S
 from zray.protocol.runtime_env import PRELOAD, PRELOAD_PATH
 from zray.protocol.units import MEMORY, STORE
+
+if TYPE_CHECKING:
+    from zray.launch.admin_client import AdminClient
 
 _STOP_TIMEOUT_S = SHUTDOWN_GRACE_S + 10.0
 _FORCE_AFTER_S = 3.0
 """A responsive node flushes its tables in less time than this."""
+_QUIET_STOP_S = 1.0
+"""A stop that takes longer than this prints what it waits for."""
 _POLL_S = 0.01
 _GATEWAY = re.compile(r"(.*/)?(zray-node|zray/cli/__main__\.py) gateway ")
 """Matches the command line of a gateway, which reconnects to a restarted node."""
@@ -396,11 +401,22 @@ def _request_stop(path: str) -> None:
 
     try:
         with AdminClient(path) as client:
-            client.stop("zray-node stop")
+            if not client.stop("zray-node stop", _QUIET_STOP_S):
+                with contextlib.suppress(errors.NodeDiedError):  # The wait has just ended.
+                    _print_stop_wait(client)
+                client.stop("zray-node stop")
     except errors.NodeStartError:
         if node_directory.running_pid(path) is None:
             return  # The node was already exiting.
         raise
+
+
+def _print_stop_wait(client: AdminClient) -> None:
+    # A node below cluster version 7 may be of a release that does not know the query.
+    unknown: dict[str, Any] = {"calls": [], "left_s": UPGRADE_DRAIN_S - _QUIET_STOP_S}
+    if wait := client.query("stop_wait") if client.cluster_version >= 7 else unknown:
+        text = f"waiting up to {wait['left_s']:.0f} s for running calls; --force does not wait"
+        print(f"zray-node: {text}", *wait["calls"], sep="\n  ", file=sys.stderr, flush=True)
 
 
 def _processes_of(pid: int) -> list[Any]:

@@ -107,12 +107,18 @@ class AdminClient:
             raise decode_exception(message.error)
         return message.value
 
-    def stop(self, reason: str) -> None:
-        """Ask the node to stop, and wait up to 10 s until it begins to."""
-        self._rpc.send(encode(messages.Stop(reason)))
-        # If the control channel closed at once, the node could drop the request unread.
-        with contextlib.suppress(OSError):
+    def stop(self, reason: str, timeout_s: float = _TIMEOUT_S) -> bool:
+        """Ask the node to stop, and return whether it has begun to within the timeout."""
+        self._rpc.socket.settimeout(timeout_s)
+        try:
+            self._rpc.send(encode(messages.Stop(reason)))
+            # If the control channel closed at once, the node could drop the request unread.
             self._rpc.receive()
+        except OSError as error:
+            return not isinstance(error, TimeoutError)
+        finally:
+            self._rpc.socket.settimeout(_TIMEOUT_S)
+        return True
 
     def drain(self, node: bytes, timeout_s: float, *, force: bool) -> None:
         """Ask a node to leave its cluster. The "nodes" query shows the progress."""

@@ -879,7 +879,8 @@ class QuiesceReply(Rpc, tag=217):
 
     is_idle means that no call runs, and that all finished calls have committed and replied.
     has_ahead means that a call from the start of the round still runs. is_waiting means that a
-    running call may be waiting for a result. longest_call_s is the age of the oldest running call.
+    running call may be waiting for a result. longest_call_s is the age of the oldest running call,
+    and longest_call names its method and its actor.
     """
 
     sender = "worker"
@@ -890,6 +891,7 @@ class QuiesceReply(Rpc, tag=217):
     has_ahead: bool = False
     is_waiting: bool = False
     longest_call_s: Seconds = 0.0
+    longest_call: str = ""
 
 
 class Journaled(Rpc, tag=69):
@@ -1347,7 +1349,7 @@ class Admission(IntEnum):
 
     NONE = 0
     AWAITED = 1
-    """The calls of the worker itself, and those that a key waits for."""
+    """The calls that a key waits for."""
     WORKERS = 2
     """The calls of all tasks and actors."""
     ALL = 3
