@@ -27,10 +27,12 @@ def step(function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> 
     of a journaled actor or key, this only calls the function.
 
     The function may wait for tasks and calls. It must not change the actor's attributes or its own
-    arguments, because a repeat gets only its outcome.
+    arguments, because a repeat gets only its outcome. That outcome may have parts of those, and a
+    repeat gets the same objects.
 
     Raises:
-        CallRecoveryError: an earlier attempt of the method has taken another step here.
+        CallRecoveryError: an earlier attempt of the method has taken another step here, or its
+            outcome has a part of the state that this attempt cannot find.
         SerializationError: the result cannot be pickled, or it contains an ObjectRef.
         UserError: a thread other than the method's own has called this function.
     """

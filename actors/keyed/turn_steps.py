@@ -10,7 +10,8 @@ from zray.client.task_context import RunningStep
 from zray.serialization.instance_state import StateCodec
 
 from ..execution_context import ExecutionContext
-from ..recovery.steps import State, Steps
+from ..recovery.step_values import State
+from ..recovery.steps import Steps
 from .turn import Turn, current_activation
 
 if TYPE_CHECKING:

@@ -20,7 +20,10 @@ Files (P = pure state machine, S = does I/O):
     attempt_log.py         S  journals those attempts, and fails poison calls
     step_table.py          P  matches the steps of a call with those of its earlier attempts
     steps.py               S  runs those steps, and journals their outcomes
-    step_values.py         P  the inputs and the stored outcome of a step
+    step_values.py         P  the inputs of a step, and the check that it changes nothing
+    step_objects.py        P  tells apart the objects of steps with equal fingerprints
+    step_outcomes.py       P  the stored result or exception of a step
+    step_parts.py          P  finds the parts that an outcome shares with the state or the inputs
     actor_steps.py         S  writes the steps of a single actor to its journal
     checksums.py           P  the checksums of results, which detect divergence
     output_checksums.py    S  the fingerprints of one attempt's calls and items

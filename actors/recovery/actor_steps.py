@@ -12,7 +12,8 @@ from .. import current_task
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from . import rng_state
-from .steps import State, Steps
+from .step_values import State
+from .steps import Steps
 
 if TYPE_CHECKING:
     from .components import Components

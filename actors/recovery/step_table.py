@@ -2,18 +2,35 @@
 
 The steps are one sequence of the call's Attempts (attempts.py). A step adds a Start before its
 function runs, and an End before its caller goes on. In a later attempt, a step takes the position
-of the earlier one with the same fingerprint, and so gets its id and its outcome.
+of the earlier one with the same fingerprint and objects, and so gets its id and its outcome.
+
+An entry of format 1 ends before its field `format`, and release 0.5 reads no other.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 SEQUENCE = "steps of format 1"
+FORMAT, FORMAT_SINCE = 2, 7
+"""The format of new entries, and the cluster version that it needs."""
 STARTED, RETURNED, RAISED, CANCELLED, RETRIED = range(5)
 """The kinds of entries. After CANCELLED and RETRIED, a step has no outcome."""
+
+
+class Description(NamedTuple):
+    """What an attempt has seen of an object before its first step (step_objects.py)."""
+
+    kind: str
+    """The name of its class."""
+    key: int
+    """Its key_of()."""
+    traits: tuple[int, ...]
+    """A hash of each of its first parts, with the path to that."""
+    attribute: str
+    """The transient attribute that has it, or ""."""
 
 
 class Start(NamedTuple):
@@ -27,6 +44,8 @@ class Start(NamedTuple):
     """The asyncio task that has taken the step. It tells apart the steps that look the same."""
     outer: int
     """The position of the step whose function has taken this one, or 0."""
+    format: int = 1
+    objects: Sequence[Description] = ()
 
 
 class End(NamedTuple):
@@ -43,6 +62,11 @@ class End(NamedTuple):
     """RunningStep.side_effect."""
     elapsed_s: float = 0.0
     """The time since the first step of the attempt."""
+    format: int = 1
+    links: bytes = b""
+    """The paths to the parts that the outcome shares (step_parts.py)."""
+    fields: bytes = b""
+    """The fields of an exception that have such parts."""
 
 
 class StepTable:
@@ -60,7 +84,10 @@ class StepTable:
         for kind, position, *fields in entries:
             self.ends.pop(position, None)
             if kind == STARTED:
-                self.starts[position] = Start(kind, position, *fields)
+                start = Start(kind, position, *fields)
+                rows = map(Description._make, start.objects)
+                objects = [each._replace(traits=(*each.traits,)) for each in rows]
+                self.starts[position] = start._replace(objects=objects)
             elif kind != RETRIED:
                 self.ends[position] = End(kind, position, *fields)
                 self._begun_before[position] = len(self.starts)
@@ -74,19 +101,34 @@ class StepTable:
             self._index[None, each.branch, each.outer].append(each)
             self._index[None, None, each.outer].append(each)
 
-    def _first_unmatched(
+    def _all_unmatched(
         self, fingerprint: int | None, branch: int | None, outer: int
-    ) -> Start | None:
+    ) -> Iterator[Start]:
         starts = self._index.get((fingerprint, branch, outer))
         while starts and starts[0].position not in self._unmatched:
             starts.popleft()
-        return starts[0] if starts else None
+        return (each for each in starts or () if each.position in self._unmatched)
 
-    def begin(self, name: str, fingerprint: int, branch: int, outer: int) -> Start | str:
-        """Return the Start of a step, or else how the step differs from an earlier attempt's."""
+    def _first_unmatched(
+        self, fingerprint: int | None, branch: int | None, outer: int
+    ) -> Start | None:
+        return next(self._all_unmatched(fingerprint, branch, outer), None)
+
+    def begin(self, step: Start, fits: Callable[[Sequence[Description]], bool]) -> Start | str:
+        """Return the Start of a step, or else how the step differs from an earlier attempt's.
+
+        Args:
+            step: the Start without its position.
+            fits: returns whether the step's objects are those of an earlier one.
+        """
+        name, fingerprint, branch, outer = step.name, step.fingerprint, step.branch, step.outer
         for wanted in (branch, None):
-            if (earlier := self._first_unmatched(fingerprint, wanted, outer)) is not None:
-                return self._unmatched.pop(earlier.position)
+            for earlier in self._all_unmatched(fingerprint, wanted, outer):
+                if earlier.format == 1 or fits(earlier.objects):
+                    return self._unmatched.pop(earlier.position)
+        # The object may be a client that looks new, and a finished step must not run twice.
+        if any(x.position in self.ends for x in self._all_unmatched(fingerprint, branch, outer)):
+            return f"taken the step {name} on another object"
         # Other tasks may yet come to their steps, and the function of a step may do anything.
         if (
             self.is_strict
@@ -96,12 +138,12 @@ class StepTable:
             how = "with other arguments" if due.name == name else f"in place of {due.name}"
             return f"taken the step {name} {how}"
         position = len(self.starts) + 1
-        start = self.starts[position] = Start(STARTED, position, name, fingerprint, branch, outer)
-        self._add(start)
+        start = self.starts[position] = step._replace(position=position)
+        self.add(start)
         return start
 
-    def end(self, end: End) -> None:
-        self._add(end)
+    def add(self, entry: Start | End) -> None:
+        self._add(entry[: entry._fields.index("format")] if entry.format == 1 else entry)
 
     def rank(self, position: int) -> int:
         """Return the place of a step in the order in which earlier attempts have ended theirs."""

@@ -1,4 +1,4 @@
-"""The inputs that identify a step, its stored outcome, and the attributes that it must not set."""
+"""The inputs that identify a step, their parts, and the attributes that it must not set."""
 
 from __future__ import annotations
 
@@ -9,32 +9,63 @@ import sys
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import is_dataclass
-from functools import cached_property, partial
+from datetime import date, time, timedelta, tzinfo
+from enum import Enum
+from functools import cached_property, lru_cache, partial
 from itertools import filterfalse, islice
-from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodType, SimpleNamespace
-from typing import Any, cast
+from numbers import Number
+from pathlib import PurePath
+from re import Pattern
+from types import (
+    BuiltinFunctionType,
+    CellType,
+    CodeType,
+    FrameType,
+    FunctionType,
+    MethodType,
+    ModuleType,
+    NoneType,
+    SimpleNamespace,
+    TracebackType,
+)
+from typing import Any, NamedTuple, cast
+from uuid import UUID
 
 from xxhash import xxh3_64_intdigest
 
 from zray.actor.handle import ActorMethod
-from zray.errors import SerializationError
 from zray.protocol import knobs
-from zray.protocol.packing import packb, unpackb
 from zray.remote_function import RemoteFunction
-from zray.serialization import bindings, stored_code
+from zray.serialization import stored_code
 from zray.serialization.blob import PLAIN
-from zray.serialization.exceptions import decode_chain, encode_chain
+from zray.serialization.content_hash import hash_of_atoms
 from zray.serialization.instance_state import StateCodec
 from zray.serialization.lazy_imports import resolve_imports
 from zray.serialization.start_hook import attributes_of
 
 from ..methods.references import is_users_module, reachable
 from .attempts import Attempts
-from .step_table import RAISED, End
 
 _FUNCTIONS = (FunctionType, MethodType, BuiltinFunctionType, partial)
 _MEMBERS_MAX = knobs.tunes(100)
 """A bounded ChangeWatch reads this many members of a container, and parts of an attribute."""
+_KEY_MEMBERS = 100
+"""Journals store the keys, so this number is part of their format."""
+NAMES = (Enum, PurePath, UUID)
+_ATOMS = (
+    *(str, bytes, Number, date, time, timedelta, tzinfo, range, Pattern, *NAMES),
+    *(type, ModuleType, CodeType, FrameType, TracebackType),
+)
+Roots = dict[str | int, Any]
+"""The saved attributes by name, the inputs by position, and the actor as ""."""
+
+
+class State(NamedTuple):
+    """The instance whose method takes a step. It is None in __init__."""
+
+    value: Any
+    transient: Container[str]
+    codec: StateCodec
 
 
 def name_of_step(function: Any) -> str:
@@ -49,7 +80,7 @@ def inputs_of(
     """Return what the fingerprint of a step covers: the function's name and its arguments.
 
     The variables of a closure and the object of a method count only if their class defines ==. Any
-    other is a client or a generator, which the steps that a repeat skips would have changed.
+    other may be a client, which the skipped steps would have changed (step_objects.py).
     """
     if any(function is each for each in enclosing):
         return []
@@ -69,10 +100,10 @@ def inputs_of(
         captured += (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
     else:
         captured = [getattr(function, "__self__", function)]
-    return [name_of_step(function), *expand(filter(is_input or _is_value, captured))]
+    return [name_of_step(function), *expand(filter(is_input or is_value, captured))]
 
 
-def _is_value(value: Any) -> bool:
+def is_value(value: Any) -> bool:
     is_callee = isinstance(value, (*_FUNCTIONS, ActorMethod, RemoteFunction))
     return (
         is_callee
@@ -81,29 +112,46 @@ def _is_value(value: Any) -> bool:
     )
 
 
-def encode_error(error: BaseException) -> bytes:
-    chain, reason = encode_chain(error)
-    return packb(chain) if chain else encode_error(SerializationError(f"{error!r}: {reason}"))
+def _is_atom(kind: Any) -> bool:
+    """Return whether the instances of a class need no identity, and have no parts that do."""
+    np: Any = sys.modules.get("numpy")
+    if np and issubclass(kind, (np.generic, np.dtype)):
+        return kind is not np.void  # A row of a structured array is a view.
+    is_handle = str(kind.__module__).partition(".")[0] == "zray"
+    return kind in (object, NoneType) or issubclass(kind, _ATOMS) or is_handle
 
 
-def decode_outcome(end: End, codec: StateCodec) -> Callable[[], Any]:
-    """Return a function that returns or raises the outcome of a step."""
-    if end.kind != RAISED:
-        value = codec.loads(end.data)
-        return lambda: value
-    with bindings.using(codec.table, bindings.STORED):
-        error = decode_chain(unpackb(end.data))
+is_atom: Callable[[Any], bool] = lru_cache(maxsize=knobs.memoized(256))(_is_atom)
 
-    def raise_error() -> None:
-        assert error is not None
-        raise error
 
-    return raise_error
+def key_of(value: Any) -> int:
+    """Return a hash of the first texts and integers of a record, which tell it from the others."""
+    members = () if type(value) is set else islice(members_of(value, True), _KEY_MEMBERS)
+    keys = (
+        each if type(each) in PLAIN else str(each)
+        for each in members
+        if type(each) in (str, bytes, int) or issubclass(type(each), NAMES)
+    )
+    return sum(hash_of_atoms(each) or 0 for each in keys) % (1 << 32)
+
+
+def roots_of(state: State, call: Callable[[], Any]) -> Roots:
+    """Return what an outcome may share parts with. The likely ones come first."""
+    attributes, names = attributes_of(state.value), _names_in(call, type(state.value))
+    transient = {id(each) for name, each in attributes.items() if name in state.transient}
+    saved = {name: each for name, each in attributes.items() if name not in state.transient}
+    inputs = dict(enumerate(inputs_of(call, is_input=lambda _value: True)))
+    values = {at: x for at, x in inputs.items() if is_value(x) and id(x) not in transient}
+    named = {name: each for name, each in saved.items() if name in names}
+    return dict(
+        [("", state.value), *values.items(), *named.items(), *saved.items(), *inputs.items()]
+    )
 
 
 def keep_code(unfinished: Iterable[Attempts]) -> None:
     """Have later checkpoints keep the classes of recovered outcomes, which are still encoded."""
-    outcomes = [end.data for each in unfinished for end in each.steps.ends.values()]
+    ends = [end for each in unfinished for end in each.steps.ends.values()]
+    outcomes = [data for end in ends for data in (end.data, end.links, end.fields)]
     stored_code.used.update(stored_code.named_in(outcomes))
 
 
@@ -139,9 +187,9 @@ class ChangeWatch:
             inputs = inputs_of(self._call, is_input=lambda _value: True)
             seen["an argument"] = [
                 self._summary_of(each, resources, with_objects=False)
-                for each in filter(_is_value, inputs)
+                for each in filter(is_value, inputs)
             ]
-            for each in filterfalse(_is_value, inputs):
+            for each in filterfalse(is_value, inputs):
                 seen[id(each)] = self._summary_of(each, resources, with_objects=True)
         return seen
 
@@ -157,8 +205,8 @@ class ChangeWatch:
             for part in parts:
                 if id(part) not in visited and (limit is None or len(visited) < limit):
                     visited.add(id(part))
-                    members = _members_of(part, with_objects)
-                    summary.append(len(members) or _content_of(part, limit, with_objects))
+                    members = members_of(part, with_objects)
+                    summary.append(len(members) or content_of(part, limit, with_objects))
                     level += islice(members, limit)
         return summary
 
@@ -202,7 +250,7 @@ def _names_in(call: Any, cls: type) -> set[str]:
     return names
 
 
-def _members_of(value: Any, with_objects: bool) -> Collection[Any]:
+def members_of(value: Any, with_objects: bool) -> Collection[Any]:
     if isinstance(value, dict):
         return dict.values(value)
     if type(value) in (list, set, deque) or isinstance(value, tuple):
@@ -212,7 +260,7 @@ def _members_of(value: Any, with_objects: bool) -> Collection[Any]:
         return [getattr(value, name, None) for name in kind.__dataclass_fields__]
     # An object without == is a client, unless the state has it and saves all its attributes.
     is_saved = with_objects and kind.__getstate__ is object.__getstate__
-    is_record = is_users_module(kind.__module__) and (is_saved or _is_value(value))
+    is_record = is_users_module(kind.__module__) and (is_saved or is_value(value))
     attributes = attributes_of(value) if is_record or kind is SimpleNamespace else {}
     return [
         each
@@ -221,7 +269,7 @@ def _members_of(value: Any, with_objects: bool) -> Collection[Any]:
     ]
 
 
-def _content_of(value: Any, limit: int | None, with_objects: bool) -> Any:
+def content_of(value: Any, limit: int | None, with_objects: bool) -> Any:
     """Return a summary of an array, a bytearray or a random generator."""
     if type(value) is getattr(sys.modules.get("numpy"), "ndarray", None):
         if value.dtype.hasobject or value.dtype.names:

@@ -14,9 +14,9 @@ import asyncio
 import inspect
 import types
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Container, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import Any, NamedTuple, NoReturn
@@ -24,9 +24,10 @@ from typing import Any, NamedTuple, NoReturn
 from zray import errors
 from zray.client.task_context import RunningStep
 from zray.interrupts.reentrancy import calls_user_code
+from zray.protocol import version
 from zray.protocol.packing import packb
 from zray.serialization.blob import PLAIN
-from zray.serialization.instance_state import StateCodec
+from zray.serialization.instance_state import EncodedState
 from zray.serialization.start_hook import attributes_of
 from zray.steps import inside, run_unrecorded
 
@@ -35,8 +36,28 @@ from ..execution_context import ExecutionContext
 from ..method_warnings import warn_once
 from .attempt_log import AttemptLog
 from .recorded_clocks import monotonic as _now
-from .step_table import CANCELLED, RAISED, RETRIED, RETURNED, End, Start
-from .step_values import ChangeWatch, decode_outcome, encode_error, inputs_of, name_of_step
+from .step_objects import StepObjects
+from .step_outcomes import (
+    decode_outcome,
+    encode_error,
+    exceptions_in,
+    frames_of,
+    futures_in,
+    shared_fields,
+)
+from .step_parts import Resolver, Search, UnresolvedError, dump_shared, held_elsewhere, is_reached
+from .step_table import (
+    CANCELLED,
+    FORMAT,
+    FORMAT_SINCE,
+    RAISED,
+    RETRIED,
+    RETURNED,
+    STARTED,
+    End,
+    Start,
+)
+from .step_values import ChangeWatch, State, inputs_of, name_of_step, roots_of
 
 _SETTLE_ITERATIONS = 10
 """The iterations of the loop in which one repeated outcome reaches its waiters before the next."""
@@ -48,19 +69,21 @@ _CODEC = RunningStep("", position=-1)
 """Pickling may import modules that read the clocks, which only one of two attempts does."""
 
 
-class State(NamedTuple):
-    """The instance whose method takes a step. It is None in __init__."""
-
-    value: Any
-    transient: Container[str]
-    codec: StateCodec
-
-
 class _Run(NamedTuple):
     start: Start
     step: RunningStep
     generators: bytes
     call: Callable[[], Any]
+    carriers: list[Any]
+    """The future that the function has awaited last. It may still have the result."""
+
+
+class _Outcome(NamedTuple):
+    """The fields of an End that have a result or an exception."""
+
+    data: bytes = b""
+    links: bytes = b""
+    fields: bytes = b""
 
 
 class Steps(ABC):
@@ -74,6 +97,14 @@ class Steps(ABC):
         self._order = _CompletionOrder()
         self._failed: tuple[int, int] | None = None
         """The position of the latest step and the id() of its exception, if it has raised."""
+        self._shared: dict[int, list[list[Any]]] = {}
+        """The shared parts of each outcome. A retry in place may find them changed."""
+        self._resolvers: dict[int, tuple[Resolver, Callable[[], Any]]] = {}
+        """Those of the repeated steps that wait for their turn."""
+
+    @cached_property
+    def _objects(self) -> StepObjects:
+        return StepObjects(self._state())
 
     @abstractmethod
     def _state(self) -> State: ...
@@ -101,21 +132,23 @@ class Steps(ABC):
             return self._run_async(call, None)
         start = self._begin(call)
         if (end := self._attempts.steps.ends.get(start.position)) is not None:
-            return self._run_async(call, start) if end.is_awaited else self._repeat(start, end)
+            return (
+                self._run_async(call, start) if end.is_awaited else self._repeat(start, end, call)
+            )
         self._write(None)()
         run = self._new_run(start, call)
         try:
             with inside(run.step), self._running(run), self._watching(run, is_deep=True):
-                value = call()
+                box = [call()]  # A variable would count in held_elsewhere().
             # A lambda or a decorator may hide an async function.
-            if inspect.iscoroutine(value) or (inspect.isawaitable(value) and _has_loop()):
-                return self._await(run, lambda: value)
-            data = self._encode(start, value)
+            if inspect.iscoroutine(box[0]) or (inspect.isawaitable(box[0]) and _has_loop()):
+                return self._await(run, box.pop)
+            outcome, is_copied = self._encode(run, box)
         except Exception as error:
-            self._end(run, RAISED, self._encode_error(start, error), is_awaited=False)()
+            self._end(run, RAISED, self._encode_error(run, error), is_awaited=False)()
             raise
-        self._end(run, RETURNED, data, is_awaited=False)()
-        return self._unshared(run, value, data)
+        self._end(run, RETURNED, outcome, is_awaited=False)()
+        return self._copy_of(outcome) if is_copied else box[0]
 
     @calls_user_code
     async def _run_async(self, call: Callable[[], Any], start: Start | None) -> Any:
@@ -123,10 +156,15 @@ class Steps(ABC):
             return await run_unrecorded(call)
         start, table = start or self._begin(call), self._attempts.steps
         end = table.ends.get(start.position)
+        if end is not None and end.links:
+            resolver = Resolver(end.links)
+            self._resolvers[end.position] = resolver, call
+            with inside(_CODEC):
+                resolver.look(roots_of(self._state(), call))
         if end is not None or self._order.is_busy:
             await self._order.turn(table.rank(start.position), partial(self._is_due, end))
         if end is not None and end.kind != CANCELLED:
-            return self._repeat(start, end)
+            return self._repeat(start, end, call)
         if end is not None:  # The method's own timeout or race will cancel it again.
             await asyncio.sleep(end.elapsed_s + _CANCEL_SLACK_S)
         wait = self._write(None) if self._is_in_call() else None
@@ -140,18 +178,18 @@ class Steps(ABC):
             if wait is not None:
                 await _share(wait)
             with inside(run.step):
-                value = await self._watched(run, call())
-            data = self._encode(run.start, value)
+                box = [await self._watched(run, call())]
+            outcome, is_copied = self._encode(run, box)
         except asyncio.CancelledError:
             if not self._call.is_cancelled:
-                self._end(run, CANCELLED, b"", is_awaited=True)
+                self._end(run, CANCELLED, _Outcome(), is_awaited=True)
             raise
         except Exception as error:
-            data = self._encode_error(run.start, error)
-            await _share(self._end(run, RAISED, data, is_awaited=True))
+            outcome = self._encode_error(run, error)
+            await _share(self._end(run, RAISED, outcome, is_awaited=True))
             raise
-        await _share(self._end(run, RETURNED, data, is_awaited=True))
-        return self._unshared(run, value, data)
+        await _share(self._end(run, RETURNED, outcome, is_awaited=True))
+        return self._copy_of(outcome) if is_copied else box[0]
 
     def _is_due(self, end: End | None) -> bool:
         """Return False while a timer of the method may start a step, as in a hedged request."""
@@ -169,12 +207,20 @@ class Steps(ABC):
         resources = (value, *(each for name, each in attributes.items() if name in transient))
         opaque = {*map(id, resources)}
         fingerprint = self._context.fingerprints.of(inputs_of(call), opaque=opaque)
-        outer = current_task.step()
-        start = self._attempts.steps.begin(
-            name_of_step(call), fingerprint, current_task.branch(), outer.position if outer else 0
-        )
+        outer, table = current_task.step(), self._attempts.steps
+        name, objects = name_of_step(call), self._objects.of(call)
+        place = current_task.branch(), outer.position if outer else 0
+        with inside(_CODEC):
+            described = [*map(self._objects.describe, objects)]
+            if table.is_strict and any(self._objects.is_displaced(fingerprint, x) for x in objects):
+                self._refuse(f"taken the step {name} on objects that it cannot tell apart")
+            step = Start(STARTED, 0, name, fingerprint, *place, _format(), described)
+            count = len(table.starts)
+            start = table.begin(step, partial(self._objects.fit, objects))
         if isinstance(start, str):
             self._refuse(start)
+        if start.position <= count and start.format > 1:
+            self._objects.take(fingerprint, objects, start.objects)
         self._failed, self._call.before_retry = None, self.before_retry
         self._log.outlive_caller(self._call)
         return start
@@ -182,32 +228,35 @@ class Steps(ABC):
     def _new_run(self, start: Start, call: Callable[[], Any]) -> _Run:
         identity = packb((self._parent_id, start.position, start.fingerprint))
         step = RunningStep(blake2b(identity, digest_size=16).hexdigest(), start.position)
-        return _Run(start, step, self._dump_generators(), call)
+        return _Run(start, step, self._dump_generators(), call, [])
 
-    def _end(self, run: _Run, kind: int, data: bytes, *, is_awaited: bool) -> Callable[[], None]:
+    def _end(
+        self, run: _Run, kind: int, outcome: _Outcome, *, is_awaited: bool
+    ) -> Callable[[], None]:
         if not self._is_in_call() or self._context.exiting is not None:
             return lambda: None
-        start, step, before, _call = run
+        start, step, before = run.start, run.step, run.generators
         self._check_side_effects(start, step)
         generators = b"" if (after := self._dump_generators()) == before else after
         elapsed_s = self._elapsed_s()
-        self._attempts.steps.end(
-            End(kind, start.position, data, is_awaited, generators, step.side_effect, elapsed_s)
-        )
+        end = End(kind, start.position, b"", is_awaited, generators, step.side_effect, elapsed_s)
+        self._attempts.steps.add(end._replace(format=_format(), **outcome._asdict()))
         if kind == CANCELLED:
             self._context.runtime.hooks.on_unreplayable()  # A replay would have to wait as long.
         elif not start.outer:
             self._attempts.crashes = 0  # A call that makes progress is no poison.
         return self._write(step)
 
-    def _repeat(self, start: Start, end: End) -> Any:
+    def _repeat(self, start: Start, end: End, call: Callable[[], Any]) -> Any:
         if end.side_effect:
             self._refuse(f"skipped the step {start.name}, which had {end.side_effect}")
         try:
             with inside(_CODEC):
-                deliver = decode_outcome(end, self._state().codec)
+                deliver = self._decode(end, call)
                 if end.generators:
                     self._load_generators(end.generators)
+        except UnresolvedError as error:
+            self._refuse(f"got an outcome of the step {start.name} {error}")
         except Exception as error:  # The method must not take it for the step's own.
             self._refuse(f"failed to load the outcome of the step {start.name} ({error!r})")
         try:
@@ -230,37 +279,90 @@ class Steps(ABC):
             return
         position, error_id = self._failed or (0, 0)
         if error_id in map(id, (error, error.__cause__, error.__context__)):
-            self._attempts.steps.end(End(RETRIED, position))
+            self._attempts.steps.add(End(RETRIED, position))
             self._write(None)
-        if is_in_place:
+        self._resolvers.clear()
+        if not is_in_place:
+            self._shared.clear()
+        else:
             self._attempts.rewind_steps()
             self._attempts.steps.is_strict = False
             self._context.runtime.hooks.on_unreplayable()
 
     # -- Outcomes --------------------------------------------------------------------------------
 
-    def _encode(self, start: Start, value: Any) -> bytes:
+    def _encode(self, run: _Run, box: list[Any]) -> tuple[_Outcome, bool]:
+        """Also return whether each attempt gets a copy, as of a whole attribute or input."""
+        state, links = self._state(), b""
+        known = map(id, (*attributes_of(state.value).values(), *inputs_of(run.call)))
+        is_copied = type(box[0]) not in PLAIN and id(box[0]) in known
         with inside(_CODEC):
-            encoded = self._state().codec.dumps(value)
+            held = {} if is_copied else held_elsewhere(box, futures_in(run.carriers), state.value)
+            if search := self._search(run, held):
+                encoded, links = self._dump_shared(run, box[0], search)
+            else:
+                encoded = state.codec.dumps(box[0])
         if not all(map(self._context.runtime.actors.has_address, encoded.refs)):
             raise errors.SerializationError(
-                f"the result of the step {start.name} has an ObjectRef, or the handle of an actor"
-                " that is not durable, which a crash may end: wait for the value inside the step"
+                f"the result of the step {run.start.name} has an ObjectRef, or the handle of an"
+                " actor that is not durable, which a crash may end: wait for the value inside the"
+                " step"
             )
-        return b"".join(encoded.parts)
+        return _Outcome(b"".join(encoded.parts), links), is_copied
 
-    def _unshared(self, run: _Run, value: Any, data: bytes) -> Any:
-        """Copy a result that is an attribute or an input, because a repeat gets a copy too."""
+    def _copy_of(self, outcome: _Outcome) -> Any:
+        with inside(_CODEC):
+            return self._state().codec.loads(outcome.data)
+
+    def _encode_error(self, run: _Run, error: Exception) -> _Outcome:
+        self._failed = run.start.position, id(error)
+        with inside(_CODEC):
+            data, actor = encode_error(error), self._state().value
+            held = held_elsewhere(exceptions_in(error), frames_of(error), actor, are_raised=True)
+            search = self._search(run, held)
+            if search is None:
+                return _Outcome(data)
+            fields = shared_fields(error, partial(is_reached, search.found(), actor))
+            try:
+                encoded, links = self._dump_shared(run, fields, search)
+            except errors.SerializationError:
+                run.step.side_effect = "put a part of the state into a field that cannot be pickled"
+                return _Outcome(data)
+        return _Outcome(data, links, b"".join(encoded.parts))
+
+    def _search(self, run: _Run, held: dict[int, Any]) -> Search | None:
+        """Return the search that has found parts of an outcome in the state or the inputs."""
+        search = Search(held, roots_of(self._state(), run.call)) if held else None
+        return search if search and search.found() else None
+
+    def _dump_shared(self, run: _Run, value: Any, search: Search) -> tuple[EncodedState, bytes]:
+        codec = self._state().codec
+        encoded, links, parts = dump_shared(value, search, codec, self._objects.is_client)
+        if links and _format() < FORMAT:
+            warn_once(
+                f"the outcome of the step {run.start.name} of {self._label} has a part of the state"
+                " or of the arguments. A repeat after a crash gets a copy of that, until the"
+                " upgrade ends with `zray-node cluster-version --raise`"
+            )
+            return codec.dumps(value), b""
+        self._shared[run.start.position] = parts
+        return encoded, links
+
+    def _decode(self, end: End, call: Callable[[], Any]) -> Callable[[], Any]:
         state = self._state()
-        known = (*attributes_of(state.value).values(), *inputs_of(run.call))
-        is_shared = type(value) not in PLAIN and id(value) in map(id, known)
-        with inside(_CODEC):
-            return state.codec.loads(data) if is_shared else value
-
-    def _encode_error(self, start: Start, error: Exception) -> bytes:
-        self._failed = start.position, id(error)
-        with inside(_CODEC):
-            return encode_error(error)
+        waiting = self._resolvers.pop(end.position, None)
+        for other, its_call in self._resolvers.values():  # The method may change their parts next.
+            if None in other.parts:
+                other.look(roots_of(state, its_call))
+        if not end.links:
+            return decode_outcome(end, state.codec, None)
+        resolver = waiting[0] if waiting else Resolver(end.links)
+        resolver.look(roots := roots_of(state, call))
+        if end.position in self._shared:
+            resolver.prefer(self._shared[end.position], roots)
+        deliver = decode_outcome(end, state.codec, resolver)
+        self._shared[end.position] = [each or [] for each in resolver.parts]
+        return deliver
 
     # -- Side effects ----------------------------------------------------------------------------
 
@@ -300,6 +402,7 @@ class Steps(ABC):
                         future = next(iterator) if error is None else iterator.throw(error)
                     except StopIteration as end:
                         return end.value
+                run.carriers[:] = [future]
                 if not (is_watched := self._is_only_task()):
                     deep_watch.close()
                 try:
@@ -327,6 +430,10 @@ class Steps(ABC):
             f"the step {start.name} of {self._label} has {step.side_effect}. A repeat after a crash"
             " would skip that, so it would raise CallRecoveryError. Do that outside the step"
         )
+
+
+def _format() -> int:
+    return FORMAT if version.in_use() >= FORMAT_SINCE else 1
 
 
 def refuse_thread() -> NoReturn:

@@ -93,3 +93,20 @@ def test_replay_runs_no_step_again(node, tmp_path):
     path.unlink()
     found = replay("reader", "--dir", probes.node_directory())
     assert found.stdout.count("-> 'before'") == 2, found.stdout + found.stderr
+
+
+@pytest.mark.slow
+def test_replay_gives_a_step_the_record_of_its_own_state(node):
+    @zray.remote(recovery="replay", name="plane")
+    class Plane:
+        def __init__(self):
+            self.seats = [[], []]
+
+        def book(self):
+            zray.step(lambda: self.seats[1]).append("ann")
+            return self.seats
+
+    plane = Plane.remote()
+    zray.get(plane.book.remote(), timeout=20)
+    found = replay("plane", "--dir", probes.node_directory())
+    assert "-> [[], ['ann']]" in found.stdout, found.stdout + found.stderr

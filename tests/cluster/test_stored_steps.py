@@ -1,6 +1,7 @@
 """Finishes methods with steps in a later run of their program.
 
-stored_steps.tar.xz has the directory that the first run of PROGRAM has left. Never write it again.
+stored_steps.tar.xz has the directory that the first run of PROGRAM has left, and the other archives
+that of SEATS in each format of steps. Never write one again.
 """
 
 from pathlib import Path
@@ -71,6 +72,65 @@ for name, order in orders.items():
 assert zray.get(ledger.read.remote()) == [Receipt("first")] * 3
 """
 
+SEATS = """
+import os, sys, time, zray
+
+class Seat:
+    def __init__(self, number):
+        self.number, self.owner = number, None
+
+    def quote(self):
+        return self.number, open("run").read()
+
+class Taken(Exception):
+    pass
+
+def refuse(seats):
+    raise Taken(seats[0])
+
+class Plane:
+    def __init__(self, name):
+        self.name, self.seats, self.quotes = name, [Seat(each) for each in range(3)], []
+
+    def hang_in_first_run(self):
+        with open(self.name + ".ids", "a") as file:
+            print(zray.get_runtime_context().step_id, file=file)
+        while open("run").read() == "first":
+            time.sleep(0.1)
+
+    def book(self, is_reversed):
+        seats = self.seats[:: -1 if is_reversed and open("run").read() == "second" else 1]
+        self.quotes = sorted((each.number, *zray.step(each.quote)) for each in seats)
+        try:
+            zray.step(refuse, self.seats)
+        except Taken as error:
+            error.args[0].owner = "bob"
+        zray.step(lambda: [self.seats[1]])[0].owner = "ann"
+        zray.step(self.hang_in_first_run)
+
+    def read(self):
+        return self.quotes, [each.owner for each in self.seats]
+
+run, is_new = sys.argv[1], sys.argv[2] != "1"
+open("run", "w").write(run)
+zray.init("local", num_cpus=1)
+planes = {"key": zray.KeyedActors(Plane, name="keys", shards=1, durable="data")["key"]}
+for name in ("state", "replay"):
+    options = dict(name=name, recovery=name, durable="data", num_cpus=0)
+    planes[name] = zray.remote(Plane).options(**options).remote(name)
+for name, plane in planes.items():
+    if run == "first":
+        plane.book.remote(is_new)
+        while not (os.path.exists(name + ".ids") and os.path.getsize(name + ".ids")):
+            time.sleep(0.05)
+    else:
+        quotes, owners = zray.get(plane.read.remote())
+        assert quotes == [(each, each, "first") for each in range(3)], quotes
+        assert owners == (["bob", "ann", None] if is_new else [None] * 3), owners
+        first, second = open(name + ".ids")
+        assert first == second
+"""
+
 pytestmark = pytest.mark.slow
 
 
@@ -86,3 +146,14 @@ def test_the_stored_fixture_goes_on_or_names_its_python(place):
         place.drive(PROGRAM, "second")
     else:
         assert REFUSAL in place.launch(PROGRAM, "second").communicate(timeout=90)[1]
+
+
+@pytest.mark.mandatory
+@pytest.mark.parametrize("format", ["1", "2"])
+def test_the_steps_of_objects_match_in_each_stored_format(place, format):
+    """Release 0.5 has written format 1, whose outcomes are copies."""
+    place.unpack(Path(__file__).with_name(f"stored_seats_{format}.tar.xz"))
+    if PYTHON == FIRST_PYTHON:
+        place.drive(SEATS, "second", format)
+    else:
+        assert REFUSAL in place.launch(SEATS, "second", format).communicate(timeout=90)[1]

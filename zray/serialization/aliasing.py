@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import ctypes
 import pickle
+import sys
 from collections.abc import Collection, Sequence
 from functools import cache
 from typing import Any, NamedTuple
@@ -129,7 +130,7 @@ class MemoryTable:
             return self._reduce_intermediate(tensor)
         self.has_hooks |= has_hooks(tensor)
         attributes: dict[str, Any] = {}
-        if type(tensor) is torch.Tensor and _is_strided_cpu(tensor, torch):
+        if type(tensor) is torch.Tensor and tensor.is_cpu and _is_strided(tensor, torch):
             size, strides = tensor.element_size(), tensor.stride()
             dtype = str(tensor.dtype).removeprefix("torch.")
             view = _View(
@@ -202,11 +203,10 @@ def _bytes_at(owner: Any, address: int, nbytes: int) -> Any:
     return np.asarray(_Memory(owner, address, nbytes))
 
 
-def _is_strided_cpu(tensor: Any, torch: Any) -> bool:
+def _is_strided(tensor: Any, torch: Any) -> bool:
     """Return whether an address and strides describe a tensor completely."""
     return (
-        tensor.is_cpu
-        and tensor.layout == torch.strided
+        tensor.layout == torch.strided
         and not (tensor.is_nested or tensor.is_quantized or tensor.is_conj() or tensor.is_neg())
         and bool(tensor.numel() and tensor.data_ptr())
     )
@@ -223,6 +223,76 @@ def _merged(spans: list[_Span]) -> list[tuple[int, int, list[int]]]:
         else:
             merged.append((low, high, [position]))
     return merged
+
+
+# -- Views of a live array -------------------------------------------------------------------------
+
+
+class Layout(NamedTuple):
+    """The place of an array or a tensor in memory. Its strides are in bytes."""
+
+    address: int
+    shape: Sequence[int]
+    strides: Sequence[int]
+    itemsize: int
+    dtype: bytes
+    """A pickle."""
+    is_tensor: bool
+    flag: bool
+    """Whether an array is writable, or a tensor requires a gradient."""
+
+    @property
+    def span(self) -> range:
+        ends = [(size - 1) * each for size, each in zip(self.shape, self.strides, strict=True)]
+        low = self.address + sum(each for each in ends if each < 0)
+        return range(low, low + sum(map(abs, ends)) + self.itemsize)
+
+    def overlaps(self, other: Layout) -> bool:
+        return other.span.start in self.span or self.span.start in other.span
+
+    def contains(self, other: Layout) -> bool:
+        return other.span.start in self.span and other.span.stop <= self.span.stop
+
+    def relative_to(self, base: Layout) -> Layout:
+        return self._replace(address=self.address - base.address)
+
+
+def layout_of(value: Any) -> Layout | None:
+    """Return None for any value but an array or a tensor of numbers."""
+    np, torch, kind = sys.modules.get("numpy"), sys.modules.get("torch"), type(value)
+    if np and issubclass(kind, (np.ndarray, np.void)):
+        if value.dtype.hasobject or not value.nbytes:
+            return None
+        place = _address_of(value), value.shape, value.strides, value.itemsize
+        return Layout(*place, pickle.dumps(value.dtype), False, value.flags.writeable)
+    if not issubclass(kind, getattr(torch, "Tensor", ())) or not _is_strided(value, torch):
+        return None
+    size = value.element_size()
+    place = value.data_ptr(), (*value.shape,), [each * size for each in value.stride()], size
+    return Layout(*place, pickle.dumps(value.dtype), True, value.requires_grad)
+
+
+def view_of(array: Any, base: Layout, view: Layout) -> Any:
+    """Return a view of an array, relative to its start, or None if its layout is not `base`."""
+    own = layout_of(array)
+    if own is None or ([*own.shape], [*own.strides]) != ([*base.shape], [*base.strides]):
+        return None
+    if not own.relative_to(own).contains(view):
+        return None
+    dtype, shape = pickle.loads(view.dtype), view.shape
+    if own.is_tensor and view.is_tensor and array.dtype == dtype:
+        first = array.storage_offset() + view.address // view.itemsize
+        strides = [each // view.itemsize for each in view.strides]
+        return (array if view.flag else array.detach()).as_strided(shape, strides, first)
+    if own.is_tensor and not array.is_cpu:
+        return None
+    memory = _bytes_at(array, own.address + view.span.start, len(view.span))
+    if view.is_tensor:
+        strides = [each // view.itemsize for each in view.strides]
+        return sys.modules["torch"].from_numpy(memory).view(dtype).as_strided(shape, strides)
+    made = type(memory)(shape, dtype, memory, view.address - view.span.start, view.strides)
+    made.flags.writeable = view.flag
+    return made[()] if dtype.names and not shape else made
 
 
 # -- Loading ---------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ import pickle
 import re
 import struct
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from enum import Enum
 from functools import cache, partial
 from types import FunctionType, MethodType, SimpleNamespace
@@ -50,6 +50,8 @@ from .start_hook import START_HOOK, UNSET, Transient
 _TAG, _TAG_1 = b"S2", b"S1"
 REDUCE_STORED = "_reduce_stored"
 """The method with which one of zray's own types replaces __reduce__ in stored values."""
+PersistentIds = Callable[[Any], Any] | None
+"""The hook of pickle that replaces an object with an id, or the one that loads such an id."""
 _HEADER = struct.Struct("<2sQQ")
 _BYTEARRAY = re.compile(pickle.BYTEARRAY8 + rb".{5}\x00{3}", re.DOTALL)
 """The opcode and the length of a bytearray in a pickle."""
@@ -231,11 +233,18 @@ class StateCodec:
             contained_refs.stop(refs)
 
     def _dump(
-        self, content: Any, instance: Any, refs: list[Any], bytearrays: Collection[int] = ()
+        self,
+        content: Any,
+        instance: Any,
+        refs: list[Any],
+        bytearrays: Collection[int] = (),
+        persistent_id: PersistentIds = None,
     ) -> EncodedState:
         install_tensor_reducer()
         file, table, ref_count = io.BytesIO(), aliasing.MemoryTable(bytearrays), len(refs)
         pickler = _pickler()(file, self, instance, table, refs)
+        if persistent_id is not None:
+            pickler.persistent_id = persistent_id
         pickler.dump(content)
         body = file.getvalue()
         may_share = pickler.array_type in pickler.kinds and _BYTEARRAY.search(body)
@@ -244,7 +253,7 @@ class StateCodec:
             viewed = table.viewed_bytearrays()
             if shared := viewed and viewed & pickler.memo.copy().keys():
                 del refs[ref_count:]
-                return self._dump(content, instance, refs, shared)
+                return self._dump(content, instance, refs, shared, persistent_id)
         if table.has_hooks and instance is not None:
             self._warn_of_hooks()
         description, regions = table.finish()
@@ -263,11 +272,13 @@ class StateCodec:
                 file=sys.stderr,
             )
 
-    def dumps(self, value: Any, instance: Any = None) -> EncodedState:
+    def dumps(
+        self, value: Any, instance: Any = None, persistent_id: PersistentIds = None
+    ) -> EncodedState:
         """Encode any value, or raise SerializationError. `instance` is left out of it."""
         refs = contained_refs.start()
         try:
-            return self._dump(value, instance, refs)
+            return self._dump(value, instance, refs, (), persistent_id)
         except Exception as error:
             if instance is not None:  # The search for the member at fault is slow.
                 raise SerializationError(str(error)) from error
@@ -277,12 +288,14 @@ class StateCodec:
         finally:
             contained_refs.stop(refs)
 
-    def loads(self, encoded: bytes | memoryview) -> Any:
+    def loads(self, encoded: bytes | memoryview, persistent_load: PersistentIds = None) -> Any:
         """Return the value of dumps(), or of a blob that an earlier release has stored."""
         with bindings.using(self.table, bindings.STORED):
             if encoded[:1] == pickle.PROTO:
                 return _Format1Unpickler(io.BytesIO(encoded), self, []).load()
-            return self._load(encoded) if encoded[:2] == _TAG else blob.decode(encoded)
+            if encoded[:2] != _TAG:
+                return blob.decode(encoded)
+            return self._load(encoded, persistent_load)
 
     def decode(self, encoded: bytes | memoryview) -> Any:
         """Return an instance of this codec's class with the state that encode() has saved.
@@ -304,7 +317,7 @@ class StateCodec:
             content = self._load(encoded)
         return build_instance(content)
 
-    def _load(self, encoded: bytes | memoryview) -> Any:
+    def _load(self, encoded: bytes | memoryview, persistent_load: PersistentIds = None) -> Any:
         data, views = memoryview(encoded), []
         tag = bytes(data[:2])
         if tag in (_TAG, _TAG_1):
@@ -312,8 +325,11 @@ class StateCodec:
             head, data = data[_HEADER.size :][:head_bytes], data[_HEADER.size + head_bytes :]
             views = aliasing.load_views(pickle.loads(head), data[body_bytes:])
             data = data[:body_bytes]
-        unpickler = _Format1Unpickler if tag == _TAG_1 else _Unpickler
-        return unpickler(io.BytesIO(data), self, views).load()
+        kind = _Format1Unpickler if tag == _TAG_1 else _Unpickler
+        unpickler: Any = kind(io.BytesIO(data), self, views)
+        if persistent_load is not None:
+            unpickler.persistent_load = persistent_load
+        return unpickler.load()
 
 
 def _without(state: Any, transient: Mapping[str, Any]) -> Any:

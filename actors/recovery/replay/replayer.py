@@ -144,7 +144,13 @@ class Replayer:
         if parts.rng_state is not None:
             parts.rng_state.drops_gaussian = not logged.keeps_gaussian
             parts.rng_state.on_call_or_wait()
+        attempts = parts.attempts.current
+        was_refused = attempts is not None and bool(attempts.refusal)
         executor.execute(instance, call, instance.running)
+        if attempts is not None and attempts.refusal and not was_refused:
+            # The method may have caught the error, and returned the same result.
+            failure = f"CallRecoveryError: it has {attempts.refusal}"
+            raise self._divergence(instance, logged, sequence, failure)
         parts.log.pins.retain_created()
         deduplicator.record_replayed(call, self._last_result, sequence)
         return True

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Any
 
 from msgspec import Struct
@@ -32,8 +33,11 @@ from .. import recorded_clocks, rng_state
 from ..attempts import Attempts, AttemptTable, call_id_of
 from ..checksums import checksum_of, checksum_of_error
 from ..state_store import restore_rows
+from ..step_objects import StepObjects
+from ..step_outcomes import decode_outcome
+from ..step_parts import Resolver, UnresolvedError
 from ..step_table import CANCELLED
-from ..step_values import decode_outcome, name_of_step
+from ..step_values import State, name_of_step, roots_of
 
 
 class ReplayStep(Struct):
@@ -85,6 +89,7 @@ class Stepper:
         self._attempts = AttemptTable()
         self._steps = Attempts(0).steps
         self._codec: StateCodec
+        self._objects: StepObjects
 
     def __iter__(self) -> Iterator[ReplayStep]:
         recorded_clocks.install(
@@ -132,15 +137,24 @@ class Stepper:
         return self._determinants.popleft() if self._determinants else source()
 
     def _replay_step(self, call: Callable[[], Any]) -> Any:
-        """Return the next outcome of a function. Changed code may pass it other arguments."""
+        """Return the next outcome of a function. Changed code may pass it other inputs."""
         name, starts, ends = name_of_step(call), self._steps.starts, self._steps.ends
-        own = (each.position for each in starts.values() if each.name == name and not each.outer)
-        end = next((ends.pop(each) for each in own if each in ends), None)
+        own = [x for x in starts.values() if x.name == name and not x.outer and x.position in ends]
+        objects = self._objects.of(call)
+        fitting = (x for x in own if x.format == 1 or self._objects.fit(objects, x.objects))
+        end = next((ends.pop(each.position) for each in chain(fitting, own)), None)
         if end is None or end.kind == CANCELLED:
             raise errors.ReplayError(f"the journal has no outcome of the step {name}")
         if end.generators:
             rng_state.load_rng_state(end.generators)
-        deliver = decode_outcome(end, self._codec)
+        if resolver := Resolver(end.links) if end.links else None:
+            resolver.look(roots_of(State(self.value, (), self._codec), call))
+        try:
+            deliver = decode_outcome(end, self._codec, resolver)
+        except UnresolvedError as error:
+            raise errors.ReplayError(
+                f"the replay has got an outcome of the step {name} {error}"
+            ) from None
 
         async def deliver_later() -> Any:
             return deliver()
@@ -204,6 +218,7 @@ class Stepper:
 
     def _call(self, step: ReplayStep, method: Callable[..., Any], determinants: list[Any]) -> None:
         self._determinants = deque(determinants)
+        self._objects = StepObjects(State(self.value, (), self._codec))
         global_state.in_stepper = True
         try:
             step.value = self._run(step.number, method, step.args, step.kwargs or {})

@@ -1,0 +1,363 @@
+"""Finds the parts of a step's outcome that the state or the inputs have too, in every attempt.
+
+The first attempt stores such a *shared part* as a persistent id of pickle, with the path that leads
+to it. A repeat follows the path, compares the content, and gets its own object.
+
+Most outcomes are new objects. Trial deletion proves that without a look at the state: a part is new
+if the outcome itself accounts for its whole reference count.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import is_dataclass
+from functools import cached_property
+from itertools import compress, filterfalse, repeat
+from operator import is_not, sub
+from types import BuiltinFunctionType, FunctionType
+from typing import Any, NamedTuple
+
+from zray.protocol.packing import packb, unpackb
+from zray.serialization.aliasing import Layout, layout_of, view_of
+from zray.serialization.blob import PLAIN
+from zray.serialization.content_hash import ContentHasher
+from zray.serialization.instance_state import EncodedState, StateCodec
+from zray.serialization.start_hook import attributes_of
+
+from ..methods.references import data_in, namespace_of, reachable
+from .step_values import Roots, is_atom, key_of, members_of
+
+_FIELD, _ITEM, _VALUE, _MEMBER = range(4)
+"""The ways to a part: as an attribute, by index, as the value of a key, or as a key or member."""
+_CONTAINERS = frozenset((dict, list, tuple, set))
+_FROZEN = (tuple, frozenset, FunctionType, BuiltinFunctionType)
+_REQUIRED, _OPTIONAL = range(2)
+"""The groups of parts. A client may lack its own in a repeat, if a skipped step has made them."""
+
+
+class _Hop(NamedTuple):
+    kind: int
+    label: str | int
+    """The name of an attribute, the key_of() an item, or the hash of a key or a member."""
+    position: int = 0
+    length: int = 0
+
+
+class _Link(NamedTuple):
+    root: str | int
+    hops: list[_Hop]
+    view: tuple[Layout, Layout] | None
+    """The layouts of the array at the end of the path, and of the part that views its memory."""
+
+
+class _Group(NamedTuple):
+    links: list[_Link]
+    checksum: int
+    copies: bytes
+    """The pickle of the optional parts."""
+
+
+class UnresolvedError(Exception):
+    """A repeat has no object for a shared part."""
+
+
+def held_elsewhere(
+    box: list[Any], holders: Iterable[Any], actor: Any, *, are_raised: bool = False
+) -> dict[int, Any]:
+    """Return the mutable parts of an outcome that something else may refer to, by id.
+
+    Args:
+        box: has the outcome. No variable may have it, because each would count.
+        holders: the futures and frames that have carried the outcome.
+        are_raised: the box has exceptions, which the interpreter holds while they are handled.
+    """
+    parts, inner = _parts_in(box, actor)
+    if not parts:
+        return {}
+    known = inner.copy()
+    known.update(map(id, gc.get_referents(*holders)))
+    parts[0] = object()  # Its count shows the references that the counting itself adds.
+    counts = [*map(sub, map(sys.getrefcount, parts.values()), map(known.get, parts, repeat(0)))]
+    raised = {*map(id, box)} if are_raised else ()
+    keys = [key for key in compress(parts, map(counts[-1].__lt__, counts)) if key not in raised]
+    # The outcome may also refer directly to something inside such a part.
+    below = _parts_in([*map(parts.get, keys)], actor)[0]
+    keys += (key for key in below if inner[key] > 1 and key in parts)
+    held = {key: parts[key] for key in keys if not _is_immutable(parts[key])}
+    # No reference count shows that two tensors share their memory.
+    held |= _instances_in(parts, _class("torch", "Tensor"))
+    return held and held | _instances_in(parts, _array_classes())
+
+
+def _instances_in(parts: dict[int, Any], kinds: Any) -> dict[int, Any]:
+    wanted = {each for each in {*map(type, parts.values())} if issubclass(each, kinds)}
+    return {key: each for key, each in parts.items() if type(each) in wanted} if wanted else {}
+
+
+def _parts_in(box: list[Any], actor: Any) -> tuple[dict[int, Any], Counter[int]]:
+    """Return the parts in a box by id, and the number of their references to each other."""
+    parts, inner, level = dict[int, Any](), Counter[int](), [box]
+    arrays = _array_classes()
+    while level:
+        members = gc.get_referents(*[each for each in level if type(each) in _CONTAINERS])
+        for each in level:
+            if type(each) not in _CONTAINERS and each is not actor:
+                members += _referents(each, arrays)
+        atoms = {*filter(is_atom, {*map(type, members)})}
+        members = [each for each in members if type(each) not in atoms]
+        ids = [*map(id, members)]
+        new = dict(zip(ids, members, strict=True))
+        level = [*map(new.__getitem__, filterfalse(parts.__contains__, new))]
+        inner.update(ids)
+        parts |= new
+    return parts, inner
+
+
+def is_reached(parts: dict[int, Any], actor: Any, value: Any) -> bool:
+    return not parts.keys().isdisjoint(_parts_in([value], actor)[0])
+
+
+def _referents(value: Any, arrays: Any) -> Iterable[Any]:
+    if not issubclass(type(value), arrays):
+        return data_in(value)
+    if value.base is None:  # The garbage collector does not know the references of an array.
+        return value.flat if value.dtype == object else ()
+    return [value.base] if value.flags.writeable or layout_of(value.base) else ()
+
+
+def _is_immutable(value: Any) -> bool:
+    def is_frozen(each: Any) -> bool:
+        options = getattr(type(each), "__dataclass_params__", None)
+        is_record = options is not None and options.frozen and options.eq
+        return is_record or issubclass(type(each), _FROZEN)
+
+    def members(each: Any) -> Iterable[Any]:
+        if not is_frozen(each):
+            return ()
+        return attributes_of(each).values() if is_dataclass(each) else data_in(each)
+
+    parts = reachable([value], follow=members).values()
+    return all(is_atom(type(each)) or is_frozen(each) for each in parts)
+
+
+def _class(module: str, name: str) -> Any:
+    return getattr(sys.modules.get(module), name, ())
+
+
+def _array_classes() -> Any:
+    return _class("numpy", "ndarray"), _class("numpy", "void")
+
+
+def _contents(value: Any) -> Iterator[tuple[int, Any]]:
+    """Yield each way into a value, with a collection of the parts that it leads to."""
+    kind: Any = type(value)
+    if issubclass(kind, dict):
+        yield from ((_VALUE, value), (_MEMBER, value))
+    elif issubclass(kind, (set, frozenset)):
+        yield _MEMBER, value
+    elif issubclass(kind, (list, tuple, deque)):
+        yield _ITEM, value
+    elif kind is _class("numpy", "ndarray") and value.dtype == object:
+        yield _ITEM, [*value.flat]
+    if kind not in _CONTAINERS and (referents := data_in(value)):
+        if kind.__dictoffset__ and namespace_of(value):
+            yield _FIELD, attributes_of(value) | {"__dict__": vars(value)}
+        elif hasattr(kind, "__slots__"):
+            yield _FIELD, attributes_of(value)
+        elif not issubclass(kind, (*_CONTAINERS, frozenset, deque)):
+            yield _ITEM, referents
+
+
+def _members(kind: int, collection: Any) -> Collection[Any]:
+    members: Collection[Any] = dict.values(collection) if kind in (_FIELD, _VALUE) else collection
+    return members
+
+
+def _hash(value: Any, actor: Any) -> int:
+    return ContentHasher(lambda _handle: None, {id(actor)}).hash(value)
+
+
+class Search:
+    """A breadth-first search of one root after another, until it has found all wanted parts."""
+
+    def __init__(self, wanted: dict[int, Any], roots: Roots) -> None:
+        self._wanted, self.roots = wanted, roots
+        self.missing = {*wanted}
+        self._parents: dict[int, tuple[Any, Any]] = {}
+        """Each visited object with its parent, or with the name of its root."""
+        self._views = {key: at for key, each in wanted.items() if (at := layout_of(each))}
+        self._bases: dict[int, tuple[Any, Layout]] = {}
+        self._places: dict[int, dict[int, tuple[int, Any, int]]] = {}
+        for name, root in roots.items():
+            level = self._visit([root], name)
+            while level and self.missing:
+                level = [child for each in level if self.missing for child in self._expand(each)]
+
+    def _expand(self, parent: Any) -> list[Any]:
+        if type(parent) in _CONTAINERS:
+            return self._visit(gc.get_referents(parent), parent)
+        is_actor = parent is self.roots[""]  # Its saved attributes are roots.
+        ways = (each for each in _contents(parent) if not (is_actor and each[0] == _FIELD))
+        return self._visit([member for each in ways for member in _members(*each)], parent)
+
+    def _visit(self, members: Iterable[Any], parent: Any) -> list[Any]:
+        parents, new = self._parents, list[Any]()
+        for each in members:
+            if type(each) not in PLAIN and id(each) not in parents and not is_atom(type(each)):
+                parents[id(each)] = each, parent
+                new.append(each)
+                self.missing.discard(id(each))
+                if self._views and (layout := layout_of(each)):
+                    self._find_views(each, layout)
+        return new
+
+    def _find_views(self, array: Any, layout: Layout) -> None:
+        for key, view in self._views.items():
+            if key in self.missing and layout.overlaps(view):
+                self._bases[key] = array, layout
+                if layout.contains(view):
+                    self.missing.remove(key)
+
+    def found(self) -> dict[int, Any]:
+        wanted = self._wanted.items()
+        return {key: each for key, each in wanted if key in self._parents or key in self._bases}
+
+    def link_to(self, part: Any) -> tuple[_Link, bool]:
+        """Also return whether the path enters an object whose changes no ChangeWatch sees."""
+        view, hops, is_unwatched = None, list[_Hop](), False
+        if id(part) not in self._parents:
+            own, (part, layout) = self._views[id(part)], self._bases[id(part)]
+            view = layout.relative_to(layout), own.relative_to(layout)
+        while type(parent := self._parents[id(part)][1]) not in (str, int):
+            hops.append(self._hop(parent, part))
+            is_unwatched |= hops[-1].kind == _FIELD and not members_of(parent, True)
+            part = parent
+        return _Link(parent, hops[::-1], view), is_unwatched
+
+    def _hop(self, parent: Any, part: Any) -> _Hop:
+        if (places := self._places.get(id(parent))) is None:
+            places = self._places[id(parent)] = {}
+            for kind, collection in _contents(parent):
+                keys = range(len(collection)) if kind == _ITEM else collection
+                for key, each in zip(keys, _members(kind, collection), strict=True):
+                    places.setdefault(id(each), (kind, key, len(collection)))
+        kind, key, length = places[id(part)]
+        if kind == _ITEM:
+            return _Hop(kind, key_of(part), key, length)
+        return _Hop(kind, key if kind == _FIELD else _hash(key, self.roots[""]))
+
+
+def dump_shared(
+    value: Any, search: Search, codec: StateCodec, is_client: Callable[[Any], bool]
+) -> tuple[EncodedState, bytes, list[list[Any]]]:
+    """Return the pickle of a value without its shared parts, the links to those, and the parts."""
+    roots, found, ids = search.roots, search.found(), dict[int, tuple[int, int]]()
+    links, parts = (list[_Link](), list[_Link]()), (list[Any](), list[Any]())
+
+    def id_of(part: Any) -> tuple[int, int] | None:
+        if id(part) in found and id(part) not in ids:
+            link, is_unwatched = search.link_to(part)
+            group = int(is_unwatched or (type(link.root) is int and is_client(roots[link.root])))
+            ids[id(part)] = group, len(links[group])
+            links[group].append(link)
+            parts[group].append(part)
+        return ids.get(id(part))
+
+    def required_id_of(part: Any) -> tuple[int, int] | None:
+        own = id_of(part)
+        return None if own is None or own[0] == _OPTIONAL else own
+
+    encoded = codec.dumps(value, persistent_id=id_of)
+    optional = parts[_OPTIONAL][:]
+    copies = b"".join(codec.dumps(optional, persistent_id=required_id_of).parts if optional else ())
+    groups = [
+        _Group(links[at], _hash(parts[at], roots[""]), data)
+        for at, data in ((_REQUIRED, b""), (_OPTIONAL, copies))
+    ]
+    return encoded, packb(groups) if ids else b"", [*parts]
+
+
+class Resolver:
+    """Finds the objects of a repeat that stand for the shared parts of one outcome."""
+
+    def __init__(self, links: bytes) -> None:
+        self._groups = [_Group(*each) for each in unpackb(links)]
+        self.parts: list[list[Any] | None] = [None, None]
+        """Those of each group, once a look has found them all."""
+        self._ends: list[list[Any]] = [[], []]
+        self._is_ambiguous = self._may_copy = False
+
+    def look(self, roots: Roots) -> None:
+        """Follow the paths. Other asyncio tasks change them, so each look may be the right one."""
+        tables = dict[Any, Any]()
+        for at, group in enumerate(self._groups):
+            links = [_Link(*each) for each in group.links]
+            ends = [self._follow(each, roots, tables) for each in links]
+            parts = [*map(_part_at, ends, links)]
+            if _hash(parts, roots[""]) == group.checksum:
+                self._is_ambiguous |= any(map(is_not, self._ends[at], ends))
+                self.parts[at], self._ends[at] = parts, ends
+            elif at == _OPTIONAL:  # A part of the state that is there must be the same.
+                is_in_state = any(type(each.root) is str for each in links)
+                self._may_copy = not is_in_state or any(each is None for each in ends)
+
+    def prefer(self, kept: list[list[Any]], roots: Roots) -> None:
+        """Use the parts that this process has delivered before, unless new ones replace them."""
+        wanted = {id(part): part for group in kept for part in group}
+        if self._is_ambiguous or None in self.parts or not Search(wanted, roots).missing:
+            self.parts[:] = kept
+            self._is_ambiguous = False
+
+    def _follow(self, link: _Link, roots: Roots, tables: dict[Any, Any]) -> Any:
+        value = roots.get(link.root)
+        for hop in map(_Hop._make, link.hops):
+            if (id(value), hop.kind) not in tables:
+                tables[id(value), hop.kind] = value, _table_of(value, hop.kind, roots[""])
+            table = tables[id(value), hop.kind][1]
+            if hop.kind == _FIELD:
+                is_cached = type(getattr(type(value), str(hop.label), None)) is cached_property
+                value = getattr(value, str(hop.label)) if is_cached else table.get(hop.label)
+                continue
+            matches = _items_at(table, hop) if hop.kind == _ITEM else table.get(hop.label, ())
+            self._is_ambiguous |= len(matches) > 1 and hop.kind != _ITEM
+            value = matches[0] if len(matches) == 1 else None
+        return value
+
+    def load(self, data: bytes, codec: StateCodec) -> Any:
+        """Return the outcome with the parts that have been found, or raise UnresolvedError."""
+        required, optional = self.parts
+        if required is None or self._is_ambiguous or (optional is None and not self._may_copy):
+            how = "cannot tell from an equal one" if self._is_ambiguous else "finds changed or gone"
+            raise UnresolvedError(f"with a part of the state or of the arguments that it {how}")
+        if optional is None:
+            copies = self._groups[_OPTIONAL].copies
+            optional = self.parts[_OPTIONAL] = codec.loads(copies, lambda at: required[at[1]])
+        return codec.loads(data, lambda at: (required, optional)[at[0]][at[1]])
+
+
+def _table_of(value: Any, kind: int, actor: Any) -> Any:
+    collection: Any = {} if is_atom(type(value)) else dict(_contents(value)).get(kind, {})
+    if kind in (_FIELD, _ITEM):
+        return collection if kind == _FIELD else [*collection]
+    table = dict[int, list[Any]]()
+    for key, each in zip(collection, _members(kind, collection), strict=True):
+        table.setdefault(_hash(key, actor), []).append(each)
+    return table
+
+
+def _items_at(items: list[Any], hop: _Hop) -> list[Any]:
+    """Return the item at an index. After a change of the length, a similar one may be there."""
+    if hop.position >= len(items) or key_of(items[hop.position]) != hop.label:
+        return []
+    if len(items) == hop.length:
+        return [items[hop.position]]
+    return [each for each in items if key_of(each) == hop.label]
+
+
+def _part_at(end: Any, link: _Link) -> Any:
+    if link.view is None:
+        return end
+    return view_of(end, *map(Layout._make, link.view))

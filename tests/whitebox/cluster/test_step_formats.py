@@ -1,0 +1,33 @@
+"""Tests the entries of steps during an upgrade, when release 0.5 may have to read them."""
+
+import io
+from contextlib import redirect_stderr
+
+import pytest
+
+import zray
+from tests.cluster.durable_methods import create, get
+from tests.waiting import wait_until
+from zray.actors.recovery.step_table import StepTable
+from zray.protocol import version
+
+pytestmark = pytest.mark.usefixtures("node")
+
+
+def test_a_step_has_the_old_format_until_the_cluster_version_is_raised():
+    def body(self, cluster_version):
+        def note(table, entries, add):
+            create_table(table, entries, lambda each: (lengths.append(len(each)), add(each)))
+
+        lengths, create_table, self.seats = [], StepTable.__init__, [[]]
+        StepTable.__init__ = note
+        version.use(cluster_version)
+        is_same = zray.step(lambda: self.seats[0]) is self.seats[0]
+        StepTable.__init__ = create_table
+        return is_same, lengths
+
+    actor = create("state")
+    with redirect_stderr(io.StringIO()) as stderr:
+        assert get(actor.run.remote(body, 6)) == (True, [6, 7])
+        wait_until(lambda: "cluster-version --raise" in stderr.getvalue())
+    assert get(actor.run.remote(body, 7)) == (True, [8, 10])
