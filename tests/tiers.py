@@ -55,7 +55,6 @@ INTROSPECTION = {
     "actors/recovery/captured_values.py": ["cluster/test_notebook_reruns.py"],
     "actors/recovery/recorded_clocks.py": ["cluster/test_steps.py::test_what_a_step_reads_"],
     "actors/recovery/rng_state.py": ["actors/recovery/test_rng_state.py"],
-    "actors/recovery/step_objects.py": ["cluster/test_step_objects.py"],
     "actors/recovery/step_outcomes.py": ["cluster/test_step_outcomes.py::test_a_new_outcome_"],
     "actors/recovery/step_parts.py": ["cluster/test_step_outcomes.py"],
     "actors/recovery/step_values.py": [

@@ -13,7 +13,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from threading import get_ident
+from threading import current_thread, get_ident
 from types import ModuleType
 from typing import Any
 
@@ -43,8 +43,9 @@ def install(
         mark_unreplayable: called if a call reads the pid, which must not be replayed.
         thread: returns the thread that runs calls; by default it is the calling thread.
     """
-    this_thread = get_ident()
-    running_thread = thread or (lambda: this_thread)
+    # The fingerprint of zray.step(time.time) covers the numbers in a closure, but no such object.
+    installer = current_thread()
+    running_thread = thread or (lambda: installer.ident)
     _exempt_zray()
 
     wall_clock = time.time

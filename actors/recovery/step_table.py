@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import product
 from typing import Any, NamedTuple
 
 SEQUENCE = "steps of format 1"
@@ -29,8 +30,10 @@ class Description(NamedTuple):
     """Its key_of()."""
     traits: tuple[int, ...]
     """A hash of each of its first parts, with the path to that."""
-    attribute: str
-    """The transient attribute that has it, or ""."""
+
+
+_Inputs = tuple[int, tuple[Description, ...]] | int | None
+"""A fingerprint with or without the descriptions of the step's objects."""
 
 
 class Start(NamedTuple):
@@ -45,7 +48,7 @@ class Start(NamedTuple):
     outer: int
     """The position of the step whose function has taken this one, or 0."""
     format: int = 1
-    objects: Sequence[Description] = ()
+    objects: tuple[Description, ...] = ()
 
 
 class End(NamedTuple):
@@ -86,44 +89,39 @@ class StepTable:
             if kind == STARTED:
                 start = Start(kind, position, *fields)
                 rows = map(Description._make, start.objects)
-                objects = [each._replace(traits=(*each.traits,)) for each in rows]
-                self.starts[position] = start._replace(objects=objects)
+                objects = (each._replace(traits=(*each.traits,)) for each in rows)
+                self.starts[position] = start._replace(objects=(*objects,))
             elif kind != RETRIED:
                 self.ends[position] = End(kind, position, *fields)
                 self._begun_before[position] = len(self.starts)
         self._ranks = {position: rank for rank, position in enumerate(self.ends)}
         self._unmatched = dict(self.starts)
-        self._index = defaultdict[tuple[int | None, int | None, int], deque[Start]](deque)
-        """By fingerprint, branch and outer step. None stands for any."""
+        self._index = defaultdict[tuple[_Inputs, int | None, int], deque[Start]](deque)
+        """By inputs, branch and outer step. None stands for any."""
         for each in self.starts.values():
-            self._index[each.fingerprint, each.branch, each.outer].append(each)
-            self._index[each.fingerprint, None, each.outer].append(each)
-            self._index[None, each.branch, each.outer].append(each)
-            self._index[None, None, each.outer].append(each)
+            for inputs in ((each.fingerprint, each.objects), each.fingerprint, None):
+                self._index[inputs, each.branch, each.outer].append(each)
+                self._index[inputs, None, each.outer].append(each)
 
-    def _all_unmatched(
-        self, fingerprint: int | None, branch: int | None, outer: int
-    ) -> Iterator[Start]:
-        starts = self._index.get((fingerprint, branch, outer))
+    def _all_unmatched(self, inputs: _Inputs, branch: int | None, outer: int) -> Iterator[Start]:
+        starts = self._index.get((inputs, branch, outer))
         while starts and starts[0].position not in self._unmatched:
             starts.popleft()
         return (each for each in starts or () if each.position in self._unmatched)
 
-    def _first_unmatched(
-        self, fingerprint: int | None, branch: int | None, outer: int
-    ) -> Start | None:
-        return next(self._all_unmatched(fingerprint, branch, outer), None)
+    def _first_unmatched(self, inputs: _Inputs, branch: int | None, outer: int) -> Start | None:
+        return next(self._all_unmatched(inputs, branch, outer), None)
 
     def begin(self, step: Start, fits: Callable[[Sequence[Description]], bool]) -> Start | str:
         """Return the Start of a step, or else how the step differs from an earlier attempt's.
 
         Args:
             step: the Start without its position.
-            fits: returns whether the step's objects are those of an earlier one.
+            fits: returns whether the step's objects may stand for others.
         """
         name, fingerprint, branch, outer = step.name, step.fingerprint, step.branch, step.outer
-        for wanted in (branch, None):
-            for earlier in self._all_unmatched(fingerprint, wanted, outer):
+        for wanted, inputs in product((branch, None), ((fingerprint, step.objects), fingerprint)):
+            for earlier in self._all_unmatched(inputs, wanted, outer):
                 if earlier.format == 1 or fits(earlier.objects):
                     return self._unmatched.pop(earlier.position)
         # The object may be a client that looks new, and a finished step must not run twice.

@@ -19,6 +19,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from hashlib import blake2b
 from heapq import heappop, heappush
+from itertools import zip_longest
 from typing import Any, NamedTuple, NoReturn
 
 from zray import errors
@@ -104,7 +105,8 @@ class Steps(ABC):
 
     @cached_property
     def _objects(self) -> StepObjects:
-        return StepObjects(self._state())
+        is_replaying = self._execution is not None and self._execution.info.is_replaying
+        return StepObjects(self._state(), is_replaying=is_replaying)
 
     @abstractmethod
     def _state(self) -> State: ...
@@ -211,16 +213,18 @@ class Steps(ABC):
         name, objects = name_of_step(call), self._objects.of(call)
         place = current_task.branch(), outer.position if outer else 0
         with inside(_CODEC):
-            described = [*map(self._objects.describe, objects)]
-            if table.is_strict and any(self._objects.is_displaced(fingerprint, x) for x in objects):
-                self._refuse(f"taken the step {name} on objects that it cannot tell apart")
+            described = (*map(self._objects.describe, objects),)
             step = Start(STARTED, 0, name, fingerprint, *place, _format(), described)
             count = len(table.starts)
-            start = table.begin(step, partial(self._objects.fit, objects))
-        if isinstance(start, str):
-            self._refuse(start)
-        if start.position <= count and start.format > 1:
-            self._objects.take(fingerprint, objects, start.objects)
+            start = table.begin(
+                step, partial(self._objects.may_stand_for, objects, table.is_strict)
+            )
+            if isinstance(start, str):
+                self._refuse(start)
+            recorded = start.objects if start.position <= count else ()
+            for each, description in zip_longest(objects, recorded):
+                if not self._objects.on_matched(fingerprint, each, description):
+                    self._refuse(f"taken the step {name} on objects that it cannot tell apart")
         self._failed, self._call.before_retry = None, self.before_retry
         self._log.outlive_caller(self._call)
         return start
@@ -284,9 +288,11 @@ class Steps(ABC):
         self._resolvers.clear()
         if not is_in_place:
             self._shared.clear()
+            vars(self).pop("_objects", None)  # The next attempt has another instance.
         else:
             self._attempts.rewind_steps()
             self._attempts.steps.is_strict = False
+            self._objects.begin_retry()
             self._context.runtime.hooks.on_unreplayable()
 
     # -- Outcomes --------------------------------------------------------------------------------

@@ -3,7 +3,9 @@
 import asyncio
 import os
 import random
+import socket
 import threading
+import uuid
 from contextlib import ExitStack
 from functools import partial
 
@@ -88,12 +90,13 @@ def test_a_repeat_in_another_order_gets_the_outcome_of_each_object(kind, world):
 @PLAIN
 @pytest.mark.parametrize("how", ["overtakes", "replaced", "made later", "twins"])
 def test_a_repeat_on_another_object_is_refused(kind, how, world):
-    def body(_self):
+    def body(self):
         names = sorted(NAMES, reverse=world.has("crashed"))
+        self.twins = {Profile("twin"), Profile("twin")}
         objects = {
             "overtakes": [*map(Subscriber, names)],
             "replaced": map(Subscriber, ["joe"] if world.has("crashed") else ["sue"]),
-            "twins": {Subscriber("twin"), Subscriber("twin")},
+            "twins": self.twins,
             "made later": map(Profile, names),
         }
         for each in objects[how]:
@@ -163,3 +166,27 @@ def test_a_retry_in_place_knows_the_objects_that_its_first_attempt_has_changed(k
 
     run = create(kind).run.options(max_task_retries=1, retry_exceptions=True)
     assert get(run.remote(body)) == world.answers
+
+
+@PLAIN
+def test_a_retry_in_place_may_have_a_new_client_with_another_token(kind, world):
+    def body(_self):
+        answer = zray.step(Client(uuid.uuid4().hex).ask, world)
+        assert not world.mark("failed")
+        return answer
+
+    run = create(kind).run.options(max_task_retries=1, retry_exceptions=True)
+    assert [get(run.remote(body))] == world.answers
+
+
+@PLAIN
+def test_new_connections_of_a_library_keep_their_outcomes(kind, world):
+    def body(_self):
+        answers = []
+        for _ in range(3):
+            with socket.create_server(("127.0.0.1", 0)) as server:
+                answers.append(zray.step(lambda each: world.ask(each.type.name), server))
+        world.crash()
+        return answers
+
+    assert get(create(kind).run.remote(body)) == world.answers

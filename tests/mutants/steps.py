@@ -120,16 +120,23 @@ STEPS = (
     Fault(
         "steps: an object takes the outcome of one that fits better",
         "actors/recovery/step_objects.py",
-        "if not survey.all_traits.isdisjoint(",
-        "if not frozenset().isdisjoint(",
-        "tests/cluster/test_step_objects.py -k another_order",
+        "<= {id(value)} for each in lacked)",
+        "<= {id(value)} for each in ())",
+        "tests/cluster/test_step_objects.py -k counters",
     ),
     Fault(
         "steps: a global client counts by its counter",
         "actors/recovery/step_objects.py",
-        " or id(value) in survey.lasting\n        ):",
-        "\n        ):",
+        " or id(value) in survey.lasting",
+        "",
         "tests/cluster/test_step_objects.py -k counters",
+    ),
+    Fault(
+        "steps: a later object does not disprove a match",
+        "actors/recovery/step_objects.py",
+        "if not self._lacked.isdisjoint(own.traits):",
+        "if False:",
+        "tests/cluster/test_step_objects.py -k later",
     ),
     Fault(
         "steps: the new format is stored before the raise",

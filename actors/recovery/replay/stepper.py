@@ -140,8 +140,8 @@ class Stepper:
         """Return the next outcome of a function. Changed code may pass it other inputs."""
         name, starts, ends = name_of_step(call), self._steps.starts, self._steps.ends
         own = [x for x in starts.values() if x.name == name and not x.outer and x.position in ends]
-        objects = self._objects.of(call)
-        fitting = (x for x in own if x.format == 1 or self._objects.fit(objects, x.objects))
+        described = (*map(self._objects.describe, self._objects.of(call)),)
+        fitting = (each for each in own if each.objects == described)
         end = next((ends.pop(each.position) for each in chain(fitting, own)), None)
         if end is None or end.kind == CANCELLED:
             raise errors.ReplayError(f"the journal has no outcome of the step {name}")
@@ -218,7 +218,7 @@ class Stepper:
 
     def _call(self, step: ReplayStep, method: Callable[..., Any], determinants: list[Any]) -> None:
         self._determinants = deque(determinants)
-        self._objects = StepObjects(State(self.value, (), self._codec))
+        self._objects = StepObjects(State(self.value, (), self._codec), is_replaying=True)
         global_state.in_stepper = True
         try:
             step.value = self._run(step.number, method, step.args, step.kwargs or {})

@@ -76,7 +76,7 @@ class Order:
     def take(self):
         left = zray.get(look_up("shows").take.remote(4))
         if target == "plain":
-            zray.step(os.getpid)  # Only a call with such an effect is repeated in the next run.
+            zray.step(time.time)  # Only a call with such an effect is repeated in the next run.
         if is_first():
             mark("taken")
             reach("never")
