@@ -45,7 +45,7 @@ def install(
     """
     # The fingerprint of zray.step(time.time) covers the numbers in a closure, but no such object.
     installer = current_thread()
-    running_thread = thread or (lambda: installer.ident)
+    running_thread = thread or (lambda: installer.ident or 0)
     _exempt_zray()
 
     wall_clock = time.time

@@ -120,7 +120,8 @@ class StepTable:
             fits: returns whether the step's objects may stand for others.
         """
         name, fingerprint, branch, outer = step.name, step.fingerprint, step.branch, step.outer
-        for wanted, inputs in product((branch, None), ((fingerprint, step.objects), fingerprint)):
+        exact_first: list[_Inputs] = [(fingerprint, step.objects), fingerprint]
+        for wanted, inputs in product((branch, None), exact_first):
             for earlier in self._all_unmatched(inputs, wanted, outer):
                 if earlier.format == 1 or fits(earlier.objects):
                     return self._unmatched.pop(earlier.position)

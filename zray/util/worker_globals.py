@@ -127,14 +127,14 @@ class _Kind(NamedTuple):
     is_installed: bool = False
 
     @staticmethod
-    def of(cls: type) -> _Kind:
-        if not cls.__dictoffset__:
+    def of(owner: type) -> _Kind:
+        if not owner.__dictoffset__:
             return _PLAIN_KIND
-        members = (each for base in cls.__mro__ for each in vars(base).items())
+        members = (each for base in owner.__mro__ for each in vars(base).items())
         cached = {name for name, member in members if isinstance(member, cached_property)}
-        has_hooks = FunctionType in (type(getattr(cls, name)) for name in _HOOKS)
-        is_standard = cls.__module__.partition(".")[0] in sys.stdlib_module_names
-        is_users = is_users_class(cls)
+        has_hooks = FunctionType in (type(getattr(owner, name)) for name in _HOOKS)
+        is_standard = owner.__module__.partition(".")[0] in sys.stdlib_module_names
+        is_users = is_users_class(owner)
         return _Kind(has_hooks, cached, is_users, not (is_users or is_standard))
 
 
