@@ -9,13 +9,14 @@ are the instances that the actor or a global leads to, and those of the attempt'
 
 from __future__ import annotations
 
+import marshal
 import re
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from datetime import date
 from functools import cached_property, partial
-from io import IOBase
+from io import BytesIO, IOBase, StringIO
 from itertools import chain, islice
 from numbers import Number
 from socket import socket
@@ -34,8 +35,9 @@ from ..methods.references import data_in, global_objects, namespace_of, reachabl
 from .step_table import Description
 from .step_values import NAMES, State, content_of, inputs_of, is_atom, is_value, key_of
 
-_PARTS = 64
-"""A description covers this many parts of an object. Journals store it, so this is their format."""
+_PARTS, _MEMBERS, _ATOMS = 64, 8, 4096
+"""A description covers this many parts, members of one part, and atoms of a long part. Journals
+store descriptions, so these numbers are part of their format."""
 
 
 class _Survey(NamedTuple):
@@ -59,7 +61,7 @@ class StepObjects:
     """The objects of one call's steps."""
 
     def __init__(self, state: State, *, is_replaying: bool) -> None:
-        self._state = state
+        self._state, self._is_replaying = state, is_replaying
         self._seen: dict[int, tuple[Callable[[], Any], Description]] = {}
         self._inside: set[int] = set()
         """The ids of the parts of those objects, which their steps may have changed too."""
@@ -89,7 +91,8 @@ class StepObjects:
         if (seen := self._seen.get(id(value))) is None or seen[0]() is not value:
             parts = _first_parts(value, self._state.value)
             self._inside.update(id(each) for _path, each in parts[1:])
-            description = Description(type(value).__name__, key_of(value), _traits(parts))
+            traits = _traits(parts, self._places)
+            description = Description(type(value).__name__, key_of(value), traits)
             seen = self._seen[id(value)] = _reference(value), description
         return seen[1]
 
@@ -97,8 +100,19 @@ class StepObjects:
         """Return whether an input may have parts that only a skipped step would have given it."""
         if is_value(value):
             return any(value is each for each in _transient(self._state).values())
-        has_changed = _traits(_first_parts(value, self._state.value)) != self.describe(value).traits
-        return has_changed or id(value) in self._lasting
+        traits = _traits(_first_parts(value, self._state.value), self._places)
+        return traits != self.describe(value).traits or id(value) in self._lasting
+
+    @cached_property
+    def _places(self) -> dict[int, str]:
+        """The names of the transient objects. They tell apart those whose content is hidden."""
+        places = dict[int, str]()
+        for name, each in _transient(self._state).items():
+            places.setdefault(id(each), name)
+            for key, member in islice(each.items(), _PARTS) if type(each) is dict else ():
+                if type(key) is str:
+                    places.setdefault(id(member), f"{name}.{key}")
+        return places
 
     @cached_property
     def _lasting(self) -> dict[int, Any]:
@@ -127,7 +141,8 @@ class StepObjects:
             return True
         survey = self._survey_of(value)
         is_client = id(value) in self._inside or id(value) in survey.lasting
-        if is_strict and own.key != recorded.key and not is_client:
+        # A refusal would end a replayed actor, whose calls have finished with their own objects.
+        if is_strict and own.key != recorded.key and not (is_client or self._is_replaying):
             return False
         lacked = {*recorded.traits}.difference(own.traits)
         if not lacked.isdisjoint(self._traits):
@@ -149,25 +164,32 @@ class StepObjects:
         elif (fingerprint, own) not in self._matched:
             return True
         twin = self._matched.setdefault((fingerprint, own), _reference(value))()
-        is_alone = twin is None or twin is value
-        return is_alone or id(value) not in self._survey_of(value).unordered
+        if twin is None or twin is value:
+            return True
+        if recorded is not None and not (is_users_class(type(value)) or self._is_replaying):
+            # A library may hide what tells them apart, so only a list shows their order.
+            lists = (each for each in _transient(self._state).values() if type(each) is list)
+            return id(value) in map(id, chain.from_iterable(lists))
+        return id(value) not in self._survey_of(value).unordered
 
     def _survey_of(self, value: Any) -> _Survey:
         survey = self._surveys.get(kind := type(value))
         # An earlier call of the replay may have made the survey, before this object existed.
         is_doubtful = survey is not None and survey.ids and id(value) not in survey.ids
         if survey is None or (is_doubtful and kind not in self._surveyed):
-            survey = self._surveys[kind] = _survey(kind, self._state.value, self._lasting)
+            survey = self._surveys[kind] = _survey(
+                kind, self._state.value, self._lasting, self._places
+            )
             self._surveyed.add(kind)
         return survey
 
 
-def _survey(kind: type, actor: Any, lasting: dict[int, Any]) -> _Survey:
+def _survey(kind: type, actor: Any, lasting: dict[int, Any], places: dict[int, str]) -> _Survey:
     found = lasting | reachable(attributes_of(actor).values(), type(actor))
     own = {key: each for key, each in found.items() if type(each) is kind}
     holders = dict[int, set[int]]()
     for key, each in own.items():
-        for trait in _traits(_first_parts(each, actor)):
+        for trait in _traits(_first_parts(each, actor), places):
             holders.setdefault(trait, set()).add(key)
     sets = (each for each in found.values() if issubclass(type(each), (set, frozenset)))
     members = [x() if type(x) is weakref.ref else x for x in chain.from_iterable(sets)]
@@ -188,10 +210,12 @@ def _lasting_in(state: State) -> dict[int, Any]:
     return found | {id(each): each for each in replaced}
 
 
-def _traits(parts: list[tuple[str, Any]]) -> tuple[int, ...]:
-    kind = type(parts[0][1]).__name__
-    texts = (f"{kind}{path}={_text_of(each)}".encode(errors="replace") for path, each in parts)
-    return (*sorted({*map(xxh32_intdigest, texts)}),)
+def _traits(parts: list[tuple[str, Any]], places: dict[int, str]) -> tuple[int, ...]:
+    _path, value = parts[0]
+    texts = [f"{path}={_text_of(each)}" for path, each in parts]
+    texts.append(f" in {places.get(id(value))}")
+    named = (f"{type(value).__name__}{each}".encode(errors="replace") for each in texts)
+    return (*sorted({*map(xxh32_intdigest, named)}),)
 
 
 def _reference(value: Any) -> Callable[[], Any]:
@@ -219,7 +243,8 @@ def _first_parts(
             members = enumerate(each)
         else:
             members = namespace_of(each).items() or enumerate(data_in(each))
-        first = [*islice(members, _PARTS - len(parts))]  # A client's thread may change them.
+        # A long member must leave room for the others. A client's thread may change them.
+        first = [*islice(members, min(_PARTS - len(parts), _MEMBERS if path else _PARTS // 2))]
         parts += ((f"{path}.{_text_of(key)}", member) for key, member in first)
     return parts
 
@@ -231,10 +256,16 @@ def _text_of(value: Any) -> Any:
         return hash_of_atoms(value)
     if issubclass(kind, (type, ModuleType, FunctionType)):
         return value.__name__
-    if issubclass(kind, (*NAMES, date, Number, IOBase, socket)):
+    if issubclass(kind, (*NAMES, date, Number, IOBase, socket)) and kind not in (StringIO, BytesIO):
         return re.sub("0x[0-9a-f]+", "", repr(value))
     if issubclass(kind, (set, frozenset)):
-        return sum(hash_of_atoms(each) or 0 for each in islice(value, _PARTS))
+        return sum(hash_of_atoms(each) or 0 for each in islice(value, _ATOMS))
+    if kind is StringIO or kind is BytesIO:
+        return None if value.closed else hash_of_atoms(value.getvalue())
+    members = (namespace_of(value) or value) if kind.__dictoffset__ else value
+    if type(members) in (list, tuple, dict) and len(members) > _MEMBERS:
+        first = [*islice(members.values() if type(members) is dict else members, _ATOMS)]
+        return hash_of_atoms(marshal.dumps([x for x in first if type(x) in PLAIN], 2))
     if (layout := layout_of(value)) and layout.is_tensor:
         return layout.shape, value.detach()[(0,) * value.ndim].item()
     return content_of(value, _PARTS, with_objects=True) or kind.__name__

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import is_dataclass
 from functools import cached_property
 from itertools import compress, filterfalse, repeat
-from operator import is_not, sub
+from operator import is_not, not_, sub
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, NamedTuple
 
@@ -41,7 +41,7 @@ _REQUIRED, _OPTIONAL = range(2)
 class _Hop(NamedTuple):
     kind: int
     label: str | int
-    """The name of an attribute, the key_of() an item, or the hash of a key or a member."""
+    """The name of an attribute, the _label_of() an item, or the hash of a key or a member."""
     position: int = 0
     length: int = 0
 
@@ -51,6 +51,8 @@ class _Link(NamedTuple):
     hops: list[_Hop]
     view: tuple[Layout, Layout] | None
     """The layouts of the array at the end of the path, and of the part that views its memory."""
+    key: int
+    """The key_of() the part."""
 
 
 class _Group(NamedTuple):
@@ -60,14 +62,22 @@ class _Group(NamedTuple):
     """The pickle of the optional parts."""
 
 
+class Held(NamedTuple):
+    """The parts of an outcome that may be shared, by id."""
+
+    parts: dict[int, Any]
+    has_holder: bool
+    """False if they count only for their tensors, which may view other ones."""
+
+
 class UnresolvedError(Exception):
     """A repeat has no object for a shared part."""
 
 
 def held_elsewhere(
     box: list[Any], holders: Iterable[Any], actor: Any, *, are_raised: bool = False
-) -> dict[int, Any]:
-    """Return the mutable parts of an outcome that something else may refer to, by id.
+) -> Held:
+    """Return the mutable parts of an outcome that something else may refer to.
 
     Args:
         box: has the outcome. No variable may have it, because each would count.
@@ -76,7 +86,7 @@ def held_elsewhere(
     """
     parts, inner = _parts_in(box, actor)
     if not parts:
-        return {}
+        return Held({}, False)
     known = inner.copy()
     known.update(map(id, gc.get_referents(*holders)))
     parts[0] = object()  # Its count shows the references that the counting itself adds.
@@ -88,8 +98,8 @@ def held_elsewhere(
     keys += (key for key in below if inner[key] > 1 and key in parts)
     held = {key: parts[key] for key in keys if not _is_immutable(parts[key])}
     # No reference count shows that two tensors share their memory.
-    held |= _instances_in(parts, _class("torch", "Tensor"))
-    return held and held | _instances_in(parts, _array_classes())
+    wanted = held | _instances_in(parts, _class("torch", "Tensor"))
+    return Held(wanted and wanted | _instances_in(parts, _array_classes()), bool(held))
 
 
 def _instances_in(parts: dict[int, Any], kinds: Any) -> dict[int, Any]:
@@ -102,12 +112,7 @@ def _parts_in(box: list[Any], actor: Any) -> tuple[dict[int, Any], Counter[int]]
     parts, inner, level = dict[int, Any](), Counter[int](), [box]
     arrays = _array_classes()
     while level:
-        members = gc.get_referents(*[each for each in level if type(each) in _CONTAINERS])
-        for each in level:
-            if type(each) not in _CONTAINERS and each is not actor:
-                members += _referents(each, arrays)
-        atoms = {*filter(is_atom, {*map(type, members)})}
-        members = [each for each in members if type(each) not in atoms]
+        members = _next_level(level, actor, arrays)
         ids = [*map(id, members)]
         new = dict(zip(ids, members, strict=True))
         level = [*map(new.__getitem__, filterfalse(parts.__contains__, new))]
@@ -116,8 +121,28 @@ def _parts_in(box: list[Any], actor: Any) -> tuple[dict[int, Any], Counter[int]]
     return parts, inner
 
 
+def _next_level(level: list[Any], actor: Any, arrays: Any) -> list[Any]:
+    """Return the members of these values except atoms, with a loop in Python only for objects."""
+    is_container = [*map(_CONTAINERS.__contains__, map(type, level))]
+    members = gc.get_referents(*compress(level, is_container))
+    for each in compress(level, map(not_, is_container)):
+        if each is not actor:
+            members += _referents(each, arrays)
+    kinds = [*map(type, members)]
+    others = {*filterfalse(is_atom, {*kinds})}
+    return [*compress(members, map(others.__contains__, kinds))] if others else []
+
+
 def is_reached(parts: dict[int, Any], actor: Any, value: Any) -> bool:
-    return not parts.keys().isdisjoint(_parts_in([value], actor)[0])
+    seen, level, arrays = set[int](), [value], _array_classes()
+    while level:
+        ids = [*map(id, level)]
+        if not parts.keys().isdisjoint(ids):
+            return True
+        new = dict(compress(zip(ids, level, strict=True), map(not_, map(seen.__contains__, ids))))
+        seen.update(new)
+        level = _next_level([*new.values()], actor, arrays)
+    return False
 
 
 def _referents(value: Any, arrays: Any) -> Iterable[Any]:
@@ -164,11 +189,15 @@ def _contents(value: Any) -> Iterator[tuple[int, Any]]:
         yield _ITEM, [*value.flat]
     if kind not in _CONTAINERS and (referents := data_in(value)):
         if kind.__dictoffset__ and namespace_of(value):
-            yield _FIELD, attributes_of(value) | {"__dict__": vars(value)}
-        elif hasattr(kind, "__slots__"):
-            yield _FIELD, attributes_of(value)
-        elif not issubclass(kind, (*_CONTAINERS, frozenset, deque)):
-            yield _ITEM, referents
+            fields = attributes_of(value) | {"__dict__": vars(value)}
+        else:
+            fields = attributes_of(value) if hasattr(kind, "__slots__") else {}
+        yield _FIELD, fields
+        if not issubclass(kind, (*_CONTAINERS, frozenset, deque)):
+            # An extension type, such as a pandas block, has members without names.
+            # Python creates an empty __dict__ on demand, so that must shift no position.
+            known = {*map(id, fields.values()), id(kind.__dictoffset__ and vars(value))}
+            yield _ITEM, [x for x in referents if id(x) not in known and not is_atom(type(x))]
 
 
 def _members(kind: int, collection: Any) -> Collection[Any]:
@@ -189,9 +218,15 @@ class Search:
         self._parents: dict[int, tuple[Any, Any]] = {}
         """Each visited object with its parent, or with the name of its root."""
         self._views = {key: at for key, each in wanted.items() if (at := layout_of(each))}
+        self._spans = {key: each.span for key, each in self._views.items()}
         self._bases: dict[int, tuple[Any, Layout]] = {}
         self._places: dict[int, dict[int, tuple[int, Any, int]]] = {}
         for name, root in roots.items():
+            if not self.missing:
+                break
+            # That walk keeps no paths, and is several times as quick.
+            if name != "" and not (self._views or is_reached(wanted, roots[""], root)):
+                continue
             level = self._visit([root], name)
             while level and self.missing:
                 level = [child for each in level if self.missing for child in self._expand(each)]
@@ -215,10 +250,11 @@ class Search:
         return new
 
     def _find_views(self, array: Any, layout: Layout) -> None:
-        for key, view in self._views.items():
-            if key in self.missing and layout.overlaps(view):
+        own = layout.span
+        for key, span in self._spans.items():
+            if span.start < own.stop and own.start < span.stop and key in self.missing:
                 self._bases[key] = array, layout
-                if layout.contains(view):
+                if layout.contains(self._views[key]):
                     self.missing.remove(key)
 
     def found(self) -> dict[int, Any]:
@@ -227,7 +263,7 @@ class Search:
 
     def link_to(self, part: Any) -> tuple[_Link, bool]:
         """Also return whether the path enters an object whose changes no ChangeWatch sees."""
-        view, hops, is_unwatched = None, list[_Hop](), False
+        view, hops, is_unwatched, key = None, list[_Hop](), False, key_of(part)
         if id(part) not in self._parents:
             own, (part, layout) = self._views[id(part)], self._bases[id(part)]
             view = layout.relative_to(layout), own.relative_to(layout)
@@ -235,7 +271,7 @@ class Search:
             hops.append(self._hop(parent, part))
             is_unwatched |= hops[-1].kind == _FIELD and not members_of(parent, True)
             part = parent
-        return _Link(parent, hops[::-1], view), is_unwatched
+        return _Link(parent, hops[::-1], view, key), is_unwatched
 
     def _hop(self, parent: Any, part: Any) -> _Hop:
         if (places := self._places.get(id(parent))) is None:
@@ -246,7 +282,7 @@ class Search:
                     places.setdefault(id(each), (kind, key, len(collection)))
         kind, key, length = places[id(part)]
         if kind == _ITEM:
-            return _Hop(kind, key_of(part), key, length)
+            return _Hop(kind, _label_of(part), key, length)
         return _Hop(kind, key if kind == _FIELD else _hash(key, self.roots[""]))
 
 
@@ -289,6 +325,8 @@ class Resolver:
         """Those of each group, once a look has found them all."""
         self._ends: list[list[Any]] = [[], []]
         self._is_ambiguous = self._may_copy = False
+        self._namesakes: list[Any] | None = None
+        """The records with the keys of the required parts, which may have other timestamps."""
 
     def look(self, roots: Roots) -> None:
         """Follow the paths. Other asyncio tasks change them, so each look may be the right one."""
@@ -303,6 +341,9 @@ class Resolver:
             elif at == _OPTIONAL:  # A part of the state that is there must be the same.
                 is_in_state = any(type(each.root) is str for each in links)
                 self._may_copy = not is_in_state or any(each is None for each in ends)
+            elif all(0 != link.key == key_of(end) for link, end in zip(links, ends, strict=True)):
+                unique = [self._follow(each, roots, tables, is_unique=True) for each in links]
+                self._namesakes = None if any(map(is_not, unique, ends)) else ends
 
     def prefer(self, kept: list[list[Any]], roots: Roots) -> None:
         """Use the parts that this process has delivered before, unless new ones replace them."""
@@ -311,7 +352,9 @@ class Resolver:
             self.parts[:] = kept
             self._is_ambiguous = False
 
-    def _follow(self, link: _Link, roots: Roots, tables: dict[Any, Any]) -> Any:
+    def _follow(
+        self, link: _Link, roots: Roots, tables: dict[Any, Any], *, is_unique: bool = False
+    ) -> Any:
         value = roots.get(link.root)
         for hop in map(_Hop._make, link.hops):
             if (id(value), hop.kind) not in tables:
@@ -321,6 +364,11 @@ class Resolver:
                 is_cached = type(getattr(type(value), str(hop.label), None)) is cached_property
                 value = getattr(value, str(hop.label)) if is_cached else table.get(hop.label)
                 continue
+            if is_unique and hop.kind == _ITEM:
+                if (id(table), None) not in tables:
+                    tables[id(table), None] = Counter(map(_label_of, table))
+                if tables[id(table), None][hop.label] > 1:
+                    return None
             matches = _items_at(table, hop) if hop.kind == _ITEM else table.get(hop.label, ())
             self._is_ambiguous |= len(matches) > 1 and hop.kind != _ITEM
             value = matches[0] if len(matches) == 1 else None
@@ -328,6 +376,8 @@ class Resolver:
 
     def load(self, data: bytes, codec: StateCodec) -> Any:
         """Return the outcome with the parts that have been found, or raise UnresolvedError."""
+        if self.parts[_REQUIRED] is None:
+            self.parts[_REQUIRED] = self._namesakes
         required, optional = self.parts
         if required is None or self._is_ambiguous or (optional is None and not self._may_copy):
             how = "cannot tell from an equal one" if self._is_ambiguous else "finds changed or gone"
@@ -348,13 +398,17 @@ def _table_of(value: Any, kind: int, actor: Any) -> Any:
     return table
 
 
+def _label_of(item: Any) -> str:
+    return f"{type(item).__name__} {key_of(item)}"
+
+
 def _items_at(items: list[Any], hop: _Hop) -> list[Any]:
     """Return the item at an index. After a change of the length, a similar one may be there."""
-    if hop.position >= len(items) or key_of(items[hop.position]) != hop.label:
+    if hop.position >= len(items) or _label_of(items[hop.position]) != hop.label:
         return []
     if len(items) == hop.length:
         return [items[hop.position]]
-    return [each for each in items if key_of(each) == hop.label]
+    return [each for each in items if _label_of(each) == hop.label]
 
 
 def _part_at(end: Any, link: _Link) -> Any:

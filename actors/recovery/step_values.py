@@ -51,6 +51,7 @@ _MEMBERS_MAX = knobs.tunes(100)
 """A bounded ChangeWatch reads this many members of a container, and parts of an attribute."""
 _KEY_MEMBERS = 100
 """Journals store the keys, so this number is part of their format."""
+_BY_NAME = ("getattr", "vars", "__dict__", "attrgetter")
 NAMES = (Enum, PurePath, UUID)
 _ATOMS = (
     *(str, bytes, Number, date, time, timedelta, tzinfo, range, Pattern, *NAMES),
@@ -135,14 +136,20 @@ def key_of(value: Any) -> int:
     return sum(hash_of_atoms(each) or 0 for each in keys) % (1 << 32)
 
 
-def roots_of(state: State, call: Callable[[], Any]) -> Roots:
-    """Return what an outcome may share parts with. The likely ones come first."""
+def roots_of(state: State, call: Callable[[], Any], *, only_named: bool = False) -> Roots:
+    """Return what an outcome may share parts with. The likely ones come first.
+
+    Args:
+        only_named: leave out the attributes that the step's code does not name.
+    """
     attributes, names = attributes_of(state.value), _names_in(call, type(state.value))
     transient = {id(each) for name, each in attributes.items() if name in state.transient}
     saved = {name: each for name, each in attributes.items() if name not in state.transient}
     inputs = dict(enumerate(inputs_of(call, is_input=lambda _value: True)))
     values = {at: x for at, x in inputs.items() if is_value(x) and id(x) not in transient}
     named = {name: each for name, each in saved.items() if name in names}
+    if only_named and not any(each in state.transient or each in _BY_NAME for each in names):
+        saved = named
     return dict(
         [("", state.value), *values.items(), *named.items(), *saved.items(), *inputs.items()]
     )

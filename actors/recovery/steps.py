@@ -46,7 +46,15 @@ from .step_outcomes import (
     futures_in,
     shared_fields,
 )
-from .step_parts import Resolver, Search, UnresolvedError, dump_shared, held_elsewhere, is_reached
+from .step_parts import (
+    Held,
+    Resolver,
+    Search,
+    UnresolvedError,
+    dump_shared,
+    held_elsewhere,
+    is_reached,
+)
 from .step_table import (
     CANCELLED,
     FORMAT,
@@ -303,7 +311,7 @@ class Steps(ABC):
         known = map(id, (*attributes_of(state.value).values(), *inputs_of(run.call)))
         is_copied = type(box[0]) not in PLAIN and id(box[0]) in known
         with inside(_CODEC):
-            held = {} if is_copied else held_elsewhere(box, futures_in(run.carriers), state.value)
+            held = held_elsewhere([] if is_copied else box, futures_in(run.carriers), state.value)
             if search := self._search(run, held):
                 encoded, links = self._dump_shared(run, box[0], search)
             else:
@@ -336,10 +344,12 @@ class Steps(ABC):
                 return _Outcome(data)
         return _Outcome(data, links, b"".join(encoded.parts))
 
-    def _search(self, run: _Run, held: dict[int, Any]) -> Search | None:
+    def _search(self, run: _Run, held: Held) -> Search | None:
         """Return the search that has found parts of an outcome in the state or the inputs."""
-        search = Search(held, roots_of(self._state(), run.call)) if held else None
-        return search if search and search.found() else None
+        if not held.parts:
+            return None
+        roots = roots_of(self._state(), run.call, only_named=not held.has_holder)
+        return search if (search := Search(held.parts, roots)).found() else None
 
     def _dump_shared(self, run: _Run, value: Any, search: Search) -> tuple[EncodedState, bytes]:
         codec = self._state().codec

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.errors import RemoteProtocolError
 from zray.protocol import knobs
+from zray.protocol.end_reasons import KILLED
 from zray.protocol.ids import node_of
 from zray.protocol.roles import Role
 from zray.protocol.units import MEMORY, RESOURCE_UNITS
@@ -436,6 +437,13 @@ def _jobs(node: Node, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
     ]
 
 
+def _was_killed(node: Node, arguments: dict[str, Any]) -> bool:
+    """Return whether a program has killed the last actor of this node that had a name."""
+    manager = node.actor_manager
+    actor = manager.recent_names.holders(arguments["name"]).get(arguments["namespace"], b"")
+    return (death := manager.dead.get(actor)) is not None and death.reason == KILLED
+
+
 def _missing_actor(node: Node, arguments: dict[str, Any]) -> str:
     """Explain why get_actor() has found no actor, from the actors that this node has managed."""
     manager, requested = node.actor_manager, arguments["namespace"]
@@ -466,6 +474,7 @@ _HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Any]] = {
     "seen_keys": _seen_keys,
     "actors": _actors,
     "missing_actor": _missing_actor,
+    "was_killed": _was_killed,
     "sole_journals": _sole_journals,
     "stop_wait": _stop_wait,
     "workers": _workers,

@@ -1,12 +1,15 @@
 """Tests that steps with equal fingerprints never swap the outcomes of different objects."""
 
 import asyncio
+import io
 import os
 import random
 import socket
+import sqlite3
 import threading
 import uuid
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from datetime import datetime
 from functools import partial
 
 import httpx
@@ -61,6 +64,8 @@ def calls_of(name, world, stack):
     session = stack.enter_context(httpx.Client(base_url=f"http://{name}"))
     generator = random.Random(name)
     generator.name = name
+    text, long = io.StringIO(name), Client()
+    long.rows = [*range(200), name]
     return [
         (one.notify,),
         (one,),
@@ -71,6 +76,8 @@ def calls_of(name, world, stack):
         (lambda each: os.path.basename(each.name), file),
         (lambda each: each.base_url.host, session),
         (lambda each: each[0].base_url.host, [session]),
+        (lambda: text.getvalue(),),
+        (lambda: long.rows[-1],),
     ]
 
 
@@ -190,3 +197,43 @@ def test_new_connections_of_a_library_keep_their_outcomes(kind, world):
         return answers
 
     assert get(create(kind).run.remote(body)) == world.answers
+
+
+@pytest.mark.parametrize("kind", ["replay", "state"])
+def test_transient_objects_without_a_visible_content_count_by_their_names(kind, world):
+    class Bank:
+        def __zray_start__(self):
+            self.databases = {name: sqlite3.connect(":memory:") for name in NAMES}
+            for name, each in self.databases.items():
+                each.execute(f"create table owner as select '{name}'")
+
+        def read(self):
+            def owner(database):
+                return database.execute("select * from owner").fetchone()[0]
+
+            order = sorted(NAMES, reverse=world.has("crashed"))
+            owners = {name: zray.step(owner, self.databases[name]) for name in order}
+            world.crash()
+            return owners
+
+    bank = zray.remote(Bank).options(recovery=kind).remote()
+    assert get(bank.read.remote()) == {name: name for name in NAMES}
+
+
+def test_a_replay_accepts_a_new_client_with_another_token(world):
+    actor = create("replay")
+    get(actor.run.remote(lambda _self: zray.step(Client(datetime.now().isoformat()).ask, world)))
+    get(actor.run.remote(lambda _self: world.crash()))
+    assert get(actor.read.remote()) == [*world.answers, None]
+
+
+@pytest.mark.parametrize("kind", ["state", "key"])
+def test_a_repeat_refuses_the_objects_of_a_library_that_look_the_same(kind, world):
+    def body(_self):
+        with closing(sqlite3.connect(":memory:")) as a, closing(sqlite3.connect(":memory:")) as b:
+            for each in (a, b):
+                zray.step(lambda database: database.total_changes, each)
+        world.crash()
+
+    with pytest.raises(CallRecoveryError, match="on objects that it cannot tell apart"):
+        get(create(kind).run.remote(body))

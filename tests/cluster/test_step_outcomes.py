@@ -257,7 +257,7 @@ def test_a_replay_that_cannot_find_a_record_fails_even_if_the_method_goes_on(wor
     def body(self):
         self.listed[3].guests.append(datetime.datetime.now())
         try:
-            zray.step(lambda: self.listed[3]).guests.append("ann")
+            zray.step(lambda: self.listed[3].guests).append("ann")
         except CallRecoveryError:
             return
 
@@ -289,12 +289,12 @@ def test_immutable_values_and_the_answers_that_a_client_keeps_cause_no_refusal(k
 
 @ASYNC
 def test_a_new_outcome_needs_no_search_of_the_state(kind):
-    class Table(dict):
+    class Table(np.ndarray):
         reads = 0
 
-        def __iter__(self):
+        @property
+        def base(self):
             Table.reads += 1
-            return super().__iter__()
 
     @zray.remote(num_cpus=0)
     def task():
@@ -308,7 +308,7 @@ def test_a_new_outcome_needs_no_search_of_the_state(kind):
         return await asyncio.gather(asyncio.sleep(0, {}), asyncio.sleep(0, [[]]))
 
     async def body(self):
-        self.table = Table()
+        self.table = Table(1)
         zray.step(lambda: {"seats": [Seat(1)], "grid": np.zeros((2, 2))[0], "at": Decimal(1)})
         zray.step(lambda: zray.get(task.remote()))
         await zray.step(task.remote)
@@ -321,3 +321,54 @@ def test_a_new_outcome_needs_no_search_of_the_state(kind):
         return new, Table.reads
 
     assert get(create(kind).run.remote(body)) == (0, 1)
+
+
+@PLAIN
+def test_a_record_with_another_timestamp_is_still_the_same(kind, world):
+    def choose(self):
+        self.jobs = [{"id": each, "at": datetime.datetime.now()} for each in range(3)]
+        zray.step(lambda: self.jobs[1])["done"] = True
+
+    def read(self):
+        world.crash("again")
+        return [each["id"] for each in self.jobs if "done" in each]
+
+    actor = create(kind)
+    get(actor.run.remote(lambda self: (choose(self), world.crash())))
+    assert get(actor.run.remote(read)) == [1]
+
+
+@pytest.mark.parametrize("kind", ["state", "key"])
+def test_records_that_only_their_timestamps_tell_apart_are_refused(kind, world):
+    def body(self):
+        self.jobs = [{"kind": "mail", "at": datetime.datetime.now()} for _ in range(3)]
+        zray.step(lambda: self.jobs[1])
+        world.crash()
+
+    with pytest.raises(CallRecoveryError, match="with a part of the state"):
+        get(create(kind).run.remote(body))
+
+
+@PLAIN
+def test_a_cell_of_a_frame_and_a_view_of_a_bytearray_keep_their_identity(kind, world):
+    pd = pytest.importorskip("pandas")
+
+    def body(self):
+        self.frame, self.data = pd.DataFrame({"guests": [[], []]}), bytearray(4)
+        zray.step(lambda: self.frame.to_dict("records")[1])["guests"].append("ann")
+        zray.step(lambda: np.frombuffer(self.data, "u1")[2:])[0] = 7
+        world.crash()
+        return [*self.frame.guests], [*self.data]
+
+    assert get(create(kind).run.remote(body)) == ([[], ["ann"]], [0, 0, 7, 0])
+
+
+def test_a_lazy_module_in_the_state_is_no_tensor_to_view(world):
+    torch = pytest.importorskip("torch")
+
+    def body(self):
+        self.model = torch.nn.LazyLinear(2)
+        inputs = zray.step(lambda: self.model is None or torch.ones(3, 5))
+        return self.model(inputs).shape
+
+    assert get(create("replay").run.remote(body)) == (3, 2)

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 _ON_DEMAND_TABLE = "zray.durable.on-demand"
 _NOT_DURABLE_S = knobs.tunes(10.0)
 """The time for which a repeat waits for an actor without a stored state, as a stored group does."""
+_KILLED_S = knobs.tunes(30.0)
+"""The same for an actor that a program has killed. The caller may be the one to create it again."""
 
 
 class _Directories(Library):
@@ -142,7 +144,7 @@ def find_for_call(
             spec = None if earlier in (None, True) else DurableSpec(*earlier)
             spec = spec or _find_state(runtime, name, namespace)
             if (spec or earlier) and not _is_on_demand(runtime, name):
-                found = _wait(runtime, name, spec, find)
+                found = _wait(runtime, name, spec, _limit_s(runtime, spec, namespace), find)
     spec = None if found is None else found._durable_spec()
     attempt.note(label, found is not None if spec is None else [*spec])
     if spec is not None:
@@ -150,12 +152,25 @@ def find_for_call(
     return found
 
 
-def _wait(runtime: CoreWorker, name: str, spec: DurableSpec | None, find: Callable[[], Any]) -> Any:
+def _limit_s(runtime: CoreWorker, spec: DurableSpec | None, namespace: str | None) -> float:
+    if spec is None:
+        return _NOT_DURABLE_S
+    query = {"name": spec.name, "namespace": namespace or runtime.job.namespace}
+    return _KILLED_S if runtime.rpc.request(messages.Inspect("was_killed", query)) else inf
+
+
+def _wait(
+    runtime: CoreWorker,
+    name: str,
+    spec: DurableSpec | None,
+    limit_s: float,
+    find: Callable[[], Any],
+) -> Any:
     """Poll until the actor runs. Return None if it never will, or if the call is cancelled."""
     # The clock of a journaled call would record each reading, and repeat those of other attempts.
     waited_s, warn_at, pause_s = 0.0, WARN_AFTER_S, POLL_MIN_S
     execution = global_state.execution()
-    while _has_state(runtime, spec) if spec else waited_s < _NOT_DURABLE_S:
+    while waited_s < limit_s and (spec is None or _has_state(runtime, spec)):
         if execution is not None and execution.is_cancelled:
             break
         if spec and waited_s > warn_at:

@@ -247,9 +247,6 @@ class Layout(NamedTuple):
         low = self.address + sum(each for each in ends if each < 0)
         return range(low, low + sum(map(abs, ends)) + self.itemsize)
 
-    def overlaps(self, other: Layout) -> bool:
-        return other.span.start in self.span or self.span.start in other.span
-
     def contains(self, other: Layout) -> bool:
         return other.span.start in self.span and other.span.stop <= self.span.stop
 
@@ -258,14 +255,18 @@ class Layout(NamedTuple):
 
 
 def layout_of(value: Any) -> Layout | None:
-    """Return None for any value but an array or a tensor of numbers."""
+    """Return None for any value but a bytearray, or an array or a tensor of numbers."""
     np, torch, kind = sys.modules.get("numpy"), sys.modules.get("torch"), type(value)
+    if np and kind is bytearray:
+        return layout_of(np.frombuffer(value, np.uint8))
     if np and issubclass(kind, (np.ndarray, np.void)):
         if value.dtype.hasobject or not value.nbytes:
             return None
         place = _address_of(value), value.shape, value.strides, value.itemsize
         return Layout(*place, pickle.dumps(value.dtype), False, value.flags.writeable)
-    if not issubclass(kind, getattr(torch, "Tensor", ())) or not _is_strided(value, torch):
+    if torch is None or not issubclass(kind, getattr(torch, "Tensor", ())):
+        return None
+    if torch.nn.parameter.is_lazy(value) or not _is_strided(value, torch):
         return None
     size = value.element_size()
     place = value.data_ptr(), (*value.shape,), [each * size for each in value.stride()], size
@@ -274,6 +275,8 @@ def layout_of(value: Any) -> Layout | None:
 
 def view_of(array: Any, base: Layout, view: Layout) -> Any:
     """Return a view of an array, relative to its start, or None if its layout is not `base`."""
+    if type(array) is bytearray:
+        array = sys.modules["numpy"].frombuffer(array, "u1")
     own = layout_of(array)
     if own is None or ([*own.shape], [*own.strides]) != ([*base.shape], [*base.strides]):
         return None

@@ -130,6 +130,10 @@ class _Kind(NamedTuple):
     def of(owner: type) -> _Kind:
         if not owner.__dictoffset__:
             return _PLAIN_KIND
+        return (_Kind.read if is_users_class(owner) else _kind_of_installed)(owner)
+
+    @staticmethod
+    def read(owner: type) -> _Kind:
         members = (each for base in owner.__mro__ for each in vars(base).items())
         cached = {name for name, member in members if isinstance(member, cached_property)}
         has_hooks = FunctionType in (type(getattr(owner, name)) for name in _HOOKS)
@@ -139,6 +143,7 @@ class _Kind(NamedTuple):
 
 
 _PLAIN_KIND = _Kind()
+_kind_of_installed = lru_cache(maxsize=knobs.memoized(256))(_Kind.read)
 
 
 class _Scanner(_ByValuePickler):  # type: ignore[misc]
@@ -335,8 +340,13 @@ class _Copy:
         scanner = _Scanner(reads_buffers=False)
         of_function = scanner.mutable_parts(self.function)
         groups: list[tuple[set[_Name], dict[int, Any]]] = []
-        for name, value in self.values.items():
-            names, parts = {name}, scanner.mutable_parts(value)
+        by_size = sorted(self.values, key=lambda name: self.digests[name].nbytes)
+        is_bare = not any(self.digests[name].code for name in by_size) and _is_bare(self.function)
+        for name in by_size:
+            if name == by_size[-1] and is_bare and not any(parts for _names, parts in groups):
+                groups.append(({name}, {}))  # The largest variable has nothing to share with.
+                break
+            names, parts = {name}, scanner.mutable_parts(self.values[name])
             for other in [each for each in groups if not each[1].keys().isdisjoint(parts.keys())]:
                 groups.remove(other)
                 names |= other[0]
@@ -657,11 +667,17 @@ def _conflict_text(
     return text
 
 
+def _is_bare(function: Any) -> bool:
+    if type(function) is not FunctionType or vars(function):
+        return False
+    return not (function.__closure__ or function.__defaults__ or function.__kwdefaults__)
+
+
 def _is_stateless(function: Any) -> bool:
     """Return whether a function assigns no global, and reads only modules and builtins."""
     if type(function) is not FunctionType or (names := global_names(function.__code__)) is None:
         return False
-    if function.__closure__ or function.__defaults__ or function.__kwdefaults__ or vars(function):
+    if not _is_bare(function):
         return False
     variables = function.__globals__
     return all(

@@ -292,3 +292,17 @@ else:
 def test_a_key_reaches_its_stored_group_in_a_later_run(place):
     for run in ("first", "second"):
         place.drive(PRELUDE + STORED_GROUP, run, "key", "group", "", "same")
+
+
+KILLED = """
+shows = create(Show, "shows", target, other)
+zray.get(one(shows, target).take.remote(1))
+zray.kill(shows)
+assert zray.get(by_timer("find_or_create", "shows")) == 8
+"""
+
+
+@pytest.mark.parametrize("target", ["actor", "keys", "group"])
+def test_the_wait_for_a_killed_actor_ends_so_that_a_supervisor_can_replace_it(place, target):
+    prelude = PRELUDE.replace("lookup.WARN_AFTER_S = 0", "lookup._KILLED_S = 0.1")
+    place.drive(prelude + PROBE + KILLED, "first", "key", target, "", "same")
