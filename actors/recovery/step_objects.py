@@ -47,7 +47,7 @@ class _Survey(NamedTuple):
     holders: dict[int, set[int]]
     """Those that have each trait."""
     lasting: set[int]
-    """Those that outlast a call, and that a new process creates anew."""
+    """The global and transient instances, which a restart creates again."""
     unordered: set[int]
     """The members of sets, and the attributes of those."""
 
@@ -204,7 +204,7 @@ def _transient(state: State) -> dict[str, Any]:
 
 
 def _lasting_in(state: State) -> dict[int, Any]:
-    """Return the objects that outlast a call, and that a new process creates anew, by id."""
+    """Return the global and transient objects by id. A restart creates these again."""
     replaced = attributes_of(state.value).values() if has_start_hook(state.value) else ()
     found = global_objects(state.codec.cls, _transient(state).values())
     return found | {id(each): each for each in replaced}

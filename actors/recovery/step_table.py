@@ -22,7 +22,7 @@ STARTED, RETURNED, RAISED, CANCELLED, RETRIED = range(5)
 
 
 class Description(NamedTuple):
-    """What an attempt has seen of an object before its first step (step_objects.py)."""
+    """A summary of an object before its first step in an attempt (step_objects.py)."""
 
     kind: str
     """The name of its class."""

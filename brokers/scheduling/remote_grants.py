@@ -349,7 +349,7 @@ class RemoteGrants:
             return False
         yielding = self._claims.bounded_waits(claim.job)
         if yielding and self._claims.is_served(claim):
-            return False  # The requester asks again, and so reports the age of its tasks anew.
+            return False  # The requester's retry has the current age of its tasks.
         return claim in yielding or self._claims.awaits_tasks(claim)
 
     def _revoke_for(self, claim: Claim, held: Mapping[Account, Counter[str]], now: float) -> None:

@@ -119,7 +119,7 @@ class _HashingFile:
 
 
 class _Kind(NamedTuple):
-    """What the scanner needs to know about the class of an instance."""
+    """The properties of a class that decide how the scanner hashes its instances."""
 
     has_hooks: bool = False
     cached_properties: Collection[str] = ()
