@@ -23,7 +23,7 @@ from threading import get_ident
 from typing import Any, NamedTuple
 
 from zray import errors
-from zray.groups.fan_out import Table
+from zray.client.kv_table import Table
 from zray.protocol import knobs, messages
 from zray.protocol.method_names import IF_EXISTS, SUBSCRIPTION, key_of, with_options
 from zray.protocol.packing import packb, unpackb

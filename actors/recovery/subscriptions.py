@@ -14,7 +14,7 @@ from threading import get_ident
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
-from zray.groups.fan_out import Table
+from zray.client.kv_table import Table
 from zray.journal.journal import Journal
 from zray.journal.journal_reader import SUBSCRIPTIONS, SubscriptionChange
 from zray.protocol import messages

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from zray.client import global_state
 from zray.client.hooks import Attempt, Library
+from zray.client.kv_table import Table
 from zray.client.resolver import POLL_MAX_S, POLL_MIN_S, WARN_AFTER_S, warn_of_wait
 from zray.journal import durable_directory, durable_hints
 from zray.protocol import knobs, messages
@@ -55,9 +56,8 @@ def _label(name: str, namespace: str | None) -> str:
     return f"the actor {name!r} in {namespace!r}"
 
 
-def _table(runtime: CoreWorker, operation: str, name: str, *rest: Any) -> Any:
-    key = blake2b(ascii(name).encode(), digest_size=16).digest()
-    return runtime.rpc.request(messages.Kv(operation, [_ON_DEMAND_TABLE, key, *rest]))
+def _table_key(name: str) -> bytes:
+    return blake2b(ascii(name).encode(), digest_size=16).digest()
 
 
 def _warn_of_lost_hint(error: OSError) -> None:
@@ -94,7 +94,7 @@ def before_creation(runtime: CoreWorker, attempt: Attempt, name: str, space: str
     if not any(attempt.noted(_label(name, each)) is False for each in spaces):
         return
     if (own := _own_directory()) is None:
-        _table(runtime, "put", name, b"", True)
+        Table(runtime, _ON_DEMAND_TABLE).put(_table_key(name), b"")
         return
     try:
         durable_hints.add(own.directory, durable_hints.ON_DEMAND, name)
@@ -104,7 +104,7 @@ def before_creation(runtime: CoreWorker, attempt: Attempt, name: str, space: str
 
 def _is_on_demand(runtime: CoreWorker, name: str) -> bool:
     if (own := _own_directory()) is None:
-        return _table(runtime, "get", name) is not None
+        return Table(runtime, _ON_DEMAND_TABLE).get(_table_key(name)) is not None
     return durable_hints.has(own.directory, durable_hints.ON_DEMAND, name)
 
 

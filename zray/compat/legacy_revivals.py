@@ -42,7 +42,7 @@ def adopt_earlier_ids(runtime: CoreWorker, info: ExecutionInfo, origin: Origin) 
 
 def _move_rows(runtime: CoreWorker, old: bytes, new: bytes, methods: Iterable[str]) -> None:
     """Give a revived actor the rows of its earlier id. A repeat after a crash does no harm."""
-    from zray.groups.fan_out import Table
+    from zray.client.kv_table import Table
     from zray.topics.subscriptions import METHOD_STEM_BYTES, Row, digest, rows_of, stem_of
 
     table, topic_bytes = Table(runtime, messages.TOPICS_NAMESPACE), METHOD_STEM_BYTES // 2

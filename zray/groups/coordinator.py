@@ -24,7 +24,7 @@ from zray.actor import ActorClass, ActorHandle, named_handle
 from zray.actor.upgrade import apply_upgrade
 from zray.client import global_state
 from zray.client.core_worker import CoreWorker
-from zray.groups.fan_out import Table
+from zray.client.kv_table import Table
 from zray.groups.views import REVIVER_SUFFIX, call
 from zray.protocol import knobs
 from zray.protocol.codec import convert

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from zray.client import global_state
 from zray.client.arguments import Arguments, encode_arguments
 from zray.client.hooks import is_unmetered
-from zray.protocol import knobs, messages
+from zray.protocol import knobs
 from zray.serialization.blob import PLAIN
 
 if TYPE_CHECKING:
@@ -165,27 +165,3 @@ def observe(
 
     data = recorder.observe(key, read_data)
     return results[0] if results else from_data(data)
-
-
-class Table:
-    """A namespace of the GCS's key-value table."""
-
-    def __init__(self, runtime: CoreWorker, namespace: str) -> None:
-        self._rpc, self._namespace = runtime.rpc, namespace
-
-    def _request(self, op: str, *fields: Any) -> Any:
-        return self._rpc.request(messages.Kv(op, [self._namespace, *fields]))
-
-    def get(self, key: bytes) -> bytes | None:
-        value: bytes | None = self._request("get", key)
-        return value
-
-    def put(self, key: bytes, value: bytes) -> None:
-        self._request("put", key, value, True)
-
-    def delete(self, key: bytes) -> bool:
-        return bool(self._request("delete", key))
-
-    def keys(self, prefix: bytes) -> list[bytes]:
-        keys: list[bytes] = self._request("keys", prefix)
-        return keys

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from zray.actor.handle import ActorMethod
 from zray.client import global_state
-from zray.groups.fan_out import Table, unmetered
+from zray.client.kv_table import Table
+from zray.groups.fan_out import unmetered
 from zray.journal.journal_reader import SubscriptionChange
 from zray.protocol.journal_records import SUBSCRIPTION_CHANGES, change_queue_prefix
 from zray.protocol.messages import TOPICS_NAMESPACE

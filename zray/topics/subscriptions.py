@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.actor.handle import ActorMethod, _restore_weak_method
-from zray.groups.fan_out import Table
+from zray.client.kv_table import Table
 from zray.protocol import messages
 from zray.protocol.method_names import PINNED, STAMP, with_options
 from zray.protocol.packing import packb, unpackb

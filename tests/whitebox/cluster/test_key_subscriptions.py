@@ -11,7 +11,7 @@ from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray import errors
 from zray.client import global_state
-from zray.groups.fan_out import Table
+from zray.client.kv_table import Table
 from zray.protocol.messages import TOPICS_NAMESPACE
 from zray.topics.subscriptions import Row
 from zray.util import kv
@@ -288,7 +288,7 @@ def test_rows_of_format_2_are_registered(keys):
 PROGRAM = """
 import sys, zray
 from zray.client import global_state
-from zray.groups.fan_out import Table
+from zray.client.kv_table import Table
 from zray.protocol.packing import unpackb
 from zray.topics.subscriptions import Row
 
