@@ -264,3 +264,57 @@ def test_a_job_in_the_home_directory_resumes_the_state_of_its_submitter(hosts):
     assert count(ann).endswith("\n1")
     assert (ann.run(command).strip(), count(ann)) == ("2", "3")
     assert bob.run(command).strip().endswith("durable/ann/bank, give durable= that path\n1")
+
+
+SHOP = """
+    import random, threading
+    class Seat:
+        guest = None
+    class Show:
+        free = 10
+        def __init__(self, key):
+            pass
+        def take(self, seats):
+            self.free -= seats
+            return self.free
+    class Order:
+        def __init__(self, key):
+            self.seats = [Seat() for _ in range(50)]
+        def book(self, guest):
+            seat = zray.step(random.choice, self.seats)
+            is_repeat = os.path.exists(mark := os.path.expanduser("~/taken"))
+            get(zray.get_actor("shows")["hamlet"].take.remote(4))
+            if not is_repeat:
+                with open(mark, "w") as file:
+                    print(self.seats.index(seat), file=file)
+                threading.Event().wait()
+            seat.guest = guest
+        def booked(self):
+            return [number for number, seat in enumerate(self.seats) if seat.guest]
+    zray.init(namespace="shop")
+    order = (orders := zray.KeyedActors(Order, name="orders", shards=1, durable="orders"))[1]
+    input()
+    show = (shows := zray.KeyedActors(Show, name="shows", shards=1, durable="shows"))["hamlet"]
+    if sys.argv[1] == "first":
+        get(show.take.remote(0))
+        order.book.remote("ann")
+        input()
+    print(*get(order.booked.remote()), get(show.take.remote(0)))
+"""
+
+
+def test_a_repeat_on_the_head_waits_for_the_keys_of_a_laptop_and_keeps_its_seat(hosts):
+    head, laptop = map(hosts.add, ("head", "laptop"))
+    head.start_head()
+    laptop.connect(head)
+    first, taken = laptop.python(script(SHOP), "first"), head.path(f"{HOME}/taken")
+    first.send()
+    wait_until(lambda: taken.exists() and taken.read_text(), 60)
+    seat = taken.read_text().strip()
+    first.kill()
+    head.reboot()
+    head.start_head()
+    second = laptop.python(script(SHOP), "second")
+    second.expect("calls wait for durable actor 'shows'", 60)
+    second.send()
+    assert second.wait().endswith(f"\n{seat} 6")
