@@ -85,7 +85,7 @@ SHARING = (
         "brokers/scheduling/epochs.py",
         "_EPOCHS = 2",
         "_EPOCHS = 1",
-        "tests/sim/test_sharing.py -k before_and_after",
+        "tests/sim/test_sharing.py -k use_up",
     ),
     Fault(
         "sharing: a task with late arguments counts as later",

@@ -200,6 +200,7 @@ zray.get(one(shows, target).take.remote(1))
 zray.kill(shows)
 assert zray.get(probe.find.remote("shows")) == "missing"  # Its caller can try again.
 assert zray.get(by_timer("find", "unknown")) == "missing"
+assert not os.path.exists("warnings")
 
 waiting = by_timer("find", "shows")
 reach("warnings")
