@@ -665,3 +665,21 @@ def test_a_function_that_is_made_remote_for_each_call_keeps_its_state(one_worker
     assert [zray.get(zray.remote(sample).remote()) for _ in range(9)] == [
         sample() for _ in range(9)
     ]
+
+
+TWO_PICKLERS = """
+seen = []
+def count():
+    seen.append(1)
+    return len(seen)
+
+with OURS(1) as pool:
+    counts = []
+    for count.__doc__ in ("", b"", ""):  # No template takes a docstring of bytes.
+        counts.append(pool.apply(count))
+assert counts == [1, 2, 3], counts
+"""
+
+
+def test_a_function_that_arrives_with_and_without_a_template_is_not_edited(place):
+    place.drive(START + TWO_PICKLERS, "Pool", env=LOCAL)

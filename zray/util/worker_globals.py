@@ -254,7 +254,8 @@ class _Scanner(_ByValuePickler):  # type: ignore[misc]
         name = (namespace := value.__globals__).get("__name__", "")
         if getattr(sys.modules.get(name), "__dict__", None) is not namespace:
             self.scopes[id(namespace)] = _Scope(name, namespace)
-        state = value.__closure__, value.__defaults__, value.__kwdefaults__, value.__dict__
+        cells = value.__closure__ or ()  # cloudpickle restores None, but closures.py a tuple.
+        state = cells, value.__defaults__, value.__kwdefaults__, value.__dict__
         return tuple, (), state
 
 
