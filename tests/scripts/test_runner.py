@@ -280,7 +280,9 @@ def test_all_cleans_up_on_sigint_and_continues_the_run_of_the_same_files(project
     """
     project.add("other", tests)
     process, stored = project.start("all"), project.root / progress.PATH
-    wait_until(lambda: stored.exists() and "test_fails" in stored.read_text(), END_S)
+    # A failure is stored at once, but a pass only after its part has ended.
+    passed = "one/test_it.py::test_it"
+    wait_until(lambda: stored.exists() and passed in stored.read_text(), END_S)
     wait_until(lambda: project.runs()["waits"], END_S)
     process.send_signal(signal.SIGINT)
     assert "The same command continues it" in ended(process, 2)
