@@ -329,7 +329,8 @@ SHARED = """
 TABLE = {number: [number] for number in range(1000)}
 ROW, RATE, MODE = TABLE[1], 2, "train"
 DEFAULTS = collections.defaultdict(lambda: RATE, dict.fromkeys(range(1000)))
-MEMO = dict.fromkeys(range(1000))
+MEMO, STACK = dict.fromkeys(range(1000)), [0]
+TOPS = collections.defaultdict(lambda: STACK[-1], MEMO)
 
 class Model:
     def __init__(self):
@@ -365,6 +366,18 @@ def assign(rate):
     RATE = rate
     return DEFAULTS.default_factory()
 
+def double(rate):
+    global RATE
+    RATE = 2 * rate
+    return DEFAULTS.default_factory()
+
+def top(_item):
+    return TOPS.default_factory()
+
+def push(item):
+    STACK.append(item)
+    return TOPS.default_factory()
+
 def train(item):
     return MEMO.setdefault(item, MODE)
 
@@ -394,6 +407,9 @@ with OURS(1) as pool:
         assert [run(remember), run(first)] == [version, (3, 3)]
 with OURS(1) as pool:
     assert [run(first), run(assign, 9)] == [(3, 3), 9]
+with OURS(1) as pool:
+    assert [run(assign, 9), run(double, 2)] == [9, 4]
+    assert [run(top), run(push, 5), run(top), run(push, 6)] == [0, 5, 5, 6]
 with OURS(1) as pool:
     for item in 7, -1:
         for MODE, function in ("train", train), ("test", evaluate):

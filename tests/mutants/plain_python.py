@@ -34,6 +34,13 @@ PLAIN_PYTHON = (
         "tests/cluster/test_lasting_globals.py -k keeps_its_aliases",
     ),
     Fault(
+        "plain-python: a function in a shared global misses an assignment",
+        "zray/util/worker_globals.py",
+        "digest.code and self._may_assign_globals",
+        "False",
+        "tests/cluster/test_lasting_globals.py -k keeps_its_aliases",
+    ),
+    Fault(
         "plain-python: a Pool shares the hidden state of an edited function",
         "zray/util/worker_globals.py",
         "is_edited or own_name in other.users[name]",

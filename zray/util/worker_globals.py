@@ -355,6 +355,11 @@ class _Copy:
             groups.append((names, parts))
         return [names for names, parts in groups if parts.keys().isdisjoint(of_function.keys())]
 
+    @cached_property
+    def _may_assign_globals(self) -> bool:
+        digests = self.digest, *self.digests.values()
+        return any(global_names(code) is None for each in digests for code in each.code)
+
     def share(self, other: _Copy) -> None:
         """Replace each large variable that is equal in the other copy with that copy's object."""
         own_name, is_edited = self.function.__qualname__, bool(self.differences(other))
@@ -365,6 +370,8 @@ class _Copy:
             and name not in other.released
             # Hidden state may derive from other variables, or from an earlier copy of the function.
             and not (digest.has_hidden_state and (is_edited or own_name in other.users[name]))
+            # The functions in a shared value keep the other copy's globals during a call.
+            and not (digest.code and self._may_assign_globals)
         }
         large = self._large(equal)
         if all(self.values[name] is other.values[name] for name in large):
