@@ -8,7 +8,7 @@ SHARING = (
         "brokers/scheduling/fair_share.py",
         "return precedence, share, claim.turn",
         "return precedence, 0.0, claim.turn",
-        "tests/brokers/scheduling/test_fair_share.py -k paper",
+        "tests/brokers/scheduling/test_fair_share.py -k count_towards",
     ),
     Fault(
         "sharing: nothing is reserved",

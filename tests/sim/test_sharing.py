@@ -98,6 +98,13 @@ def actor(cpus=None, **options):
     return handle
 
 
+def pass_a_waiting_claim(cluster):
+    """Start a whole node's worth of tasks, after which a claim for both CPUs reserves them."""
+    cluster.sleep(0.1)
+    for _ in range(2):
+        task(1)
+
+
 def group(*cpus, strategy="PACK"):
     made = placement_group([{"CPU": each} for each in cpus], strategy)
     assert made.wait(40)
@@ -217,6 +224,7 @@ def test_a_reservation_lets_the_children_of_a_task_in_its_way_run(cluster, how):
         ref = programs.call.options(num_cpus=1, resources=slot).remote(parent, how)
         cluster.sleep(0.2)
         other = cluster.run(head, lambda: zray.get(large.remote(int)))
+        pass_a_waiting_claim(cluster)
         zray.get(ref, timeout=2)
         assert cluster.result(other) == 0
 
@@ -229,6 +237,7 @@ def test_a_reservation_gives_up_on_a_task_that_awaits_the_work_held_back(cluster
         ref = programs.call.options(num_cpus=1).remote(programs.await_note, "late")
         cluster.sleep(0.2)
         other = cluster.run(head, lambda: {"task": task, "group": group}[kind](2) and None)
+        pass_a_waiting_claim(cluster)
         cluster.sleep(1)
         zray.get([ref, trial.remote("late", 0)], timeout=10)
         cluster.result(other)
