@@ -29,7 +29,8 @@ class Shard(HasStore):
         self.__setstate__([count, {}, {}])
 
     def __getstate__(self) -> Any:
-        return [self._count, None, self._live]  # The journal has the rows in ROWS records.
+        # The journal has the rows in ROWS records.
+        return [self._count, None, {} if self.store.refs.is_in_ledger else self._live]
 
     def __setstate__(self, state: Any) -> None:
         if isinstance(state, dict):  # The migrator converts these attributes.

@@ -22,6 +22,7 @@ from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
 from zray.serialization.routing_keys import unpack_key
 
+from ..recovery.ledger import Ledger
 from ..recovery.state_store import StateStore
 from .database import CODE, HOLE, LONG_STATE, OPEN_CALL, STATE, StateDatabase
 from .recent_rows import RecentRows, Rows
@@ -102,6 +103,10 @@ class ShardStore(StateStore):
         if self.executor is not None:
             self.executor.open_calls.record_holes()
             self.refs.move_results()
+        self.refs.choose_place()
+
+    def update_ledger(self, ledger: Ledger, /) -> None:
+        self.refs.update_ledger(ledger)
 
     def write_changes(self, journal: Journal, /, *, is_complete: bool) -> None:
         is_complete |= not self._has_rows_record

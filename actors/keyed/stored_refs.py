@@ -4,8 +4,9 @@ A row with references has a second row that lists their ids. The shard holds one
 for each id as a part of its own state, so its journal pins, archives and resubmits them as it does
 for any actor. That may give an object a new id, to which the stored one is mapped at each load.
 
-Each checkpoint includes those references. If there are many, the small results among them
-therefore move into rows, and come back as new objects. So does a result that has lost its stored id
+The pickle of the state has those references if they are few. Otherwise they are entries of the
+ledger, so that a checkpoint has only their changes. The small results among them then move into
+rows to free memory, and come back as new objects. So does a result that has lost its stored id
 anyway, like that of a fired timer. The reference to a pending timer needs only its id.
 """
 
@@ -17,11 +18,14 @@ from typing import TYPE_CHECKING, Any
 
 from zray.client import placeholders
 from zray.client.core_worker import CoreWorker
-from zray.protocol import knobs, outcome
+from zray.journal.checkpoints import CHANGES_SINCE, STORED_REFS, StoredRef
+from zray.protocol import knobs, outcome, version
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb, unpackb
 from zray.refs import ObjectRef
 
+from ..recovery.ledger import Ledger
+from ..recovery.sweep import Sweep
 from .database import REFERENCES, RESULT
 
 if TYPE_CHECKING:
@@ -29,7 +33,7 @@ if TYPE_CHECKING:
 
 Ref = ObjectRef[Any]
 _LIVE_MAX = knobs.tunes(64, tiny=1)
-"""Beyond this many references in checkpoints, small results move into rows."""
+"""Beyond this many references, the ledger has them, and small results move into rows."""
 _SELF_CONTAINED = (outcome.PICKLE, outcome.BLOB, outcome.ERROR)
 
 
@@ -40,6 +44,10 @@ class StoredRefs:
         self, runtime: CoreWorker, store: ShardStore, live: dict[ObjectId, list[Any]], actor: bytes
     ) -> None:
         self._runtime, self._store, self._live, self._actor = runtime, store, live, actor
+        self.is_in_ledger = False
+        self._changed: set[ObjectId] = set()
+        """The stored ids whose entries in the ledger may be outdated."""
+        self._sweep = Sweep()
 
     def needs(self, ref: Ref) -> bool:
         """Return False for the handle of an actor that is found without a reference."""
@@ -95,11 +103,15 @@ class StoredRefs:
             return
         entry = self._live.setdefault(name, [ref, 0])
         entry[1] += added
+        self._on_changed((name,))
         if entry[1] <= 0:
             del self._live[name]
 
     def move_results(self) -> None:
         """Move small results into rows, unless they are few and still have their stored ids."""
+        if not self._sweep.is_due(len(self._live)):
+            return
+        self._on_changed(self._live)  # Their outcomes may have arrived.
         results, contained = self._runtime.results, self._runtime.session.references.contained
         has_many = len(self._live) > _LIVE_MAX
         for name, (ref, count) in [*self._live.items()]:
@@ -108,6 +120,28 @@ class StoredRefs:
             if is_small and (has_many or ref.id != name):
                 self._store.add(RESULT + name, packb((result, count)))
                 del self._live[name]
+
+    def _on_changed(self, names: Iterable[ObjectId]) -> None:
+        if self.is_in_ledger:
+            self._changed.update(names)
+
+    def choose_place(self) -> None:
+        """Decide whether the next checkpoint has the references in its state or in its ledger."""
+        has_many = len(self._live) > _LIVE_MAX and version.in_use() >= CHANGES_SINCE
+        if has_many != self.is_in_ledger:
+            self.is_in_ledger = has_many
+            self._changed.update(self._live)
+
+    def update_ledger(self, ledger: Ledger) -> None:
+        references = self._runtime.session.references
+        while self._changed:
+            name = self._changed.pop()
+            if self.is_in_ledger and name in self._live:
+                ref, count = self._live[name]
+                inlined = references.piggyback_value(ref.key, len(self._live))
+                ledger.put((STORED_REFS, name), StoredRef(name, ref.id, count, inlined), (ref,))
+            else:
+                ledger.remove((STORED_REFS, name))
 
     def loading(
         self, row: bytes, timer_ref: Callable[[bytes], Ref] | None = None

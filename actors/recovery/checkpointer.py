@@ -8,9 +8,10 @@ actor keeps a *snapshot* in memory. The next snapshot or checkpoint usually repl
 gets it only if that call blocks, or writes a record, which a later checkpoint would supersede.
 A call that cannot block (blocking_analysis.py) needs no snapshot.
 
-A checkpoint depends on earlier records: the deduplication table, code and archived objects. Writing
-this *preamble* each time would be wasteful for an actor that checkpoints on every call. So the
-journal's start moves, and the preamble is written again, only after enough stale data has built up.
+A checkpoint depends on earlier records: the deduplication table, code, archived objects and the
+ledger's rows. Writing this *preamble* each time would be wasteful for an actor that checkpoints on
+every call. So the journal's start moves, and the preamble is written again, only after enough stale
+data has built up.
 """
 
 from __future__ import annotations
@@ -26,12 +27,10 @@ from msgspec import Struct
 
 from zray import errors
 from zray.journal import journal_reader
-from zray.journal.checkpoints import AttemptRecord, Checkpoint, Origin, Submission, TimerRecord
-from zray.protocol import knobs
-from zray.protocol.ids import ObjectId, number_of
+from zray.journal.checkpoints import CHANGES_SINCE, AttemptRecord, Checkpoint, Origin, Tables
+from zray.protocol import knobs, version
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.packing import packb
-from zray.refs import restore
 from zray.serialization import stored_code
 from zray.serialization.inspect import culprits
 from zray.serialization.instance_state import EncodedState
@@ -48,8 +47,8 @@ from .commit_watchdog import CommitWatchdog
 from .durability import abort_actor
 from .fencing import FencingToken
 from .last_checkpoint import SMALL_STATE_BYTES, LastCheckpoint, Outputs, identity_of
-from .object_archive import Ref
-from .pending_refs import PendingSubmissions, arguments_of, is_self_contained_call, rows_for_resume
+from .ledger import STATE
+from .pending_refs import rows_for_resume
 from .rng_state import RngChanges
 from .state_store import store_of
 
@@ -84,8 +83,7 @@ class _Snapshot(Struct, gc=False):
     state: bytes
     last_numbers: dict[bytes, int]
     late: list[tuple[bytes, list[int]]]
-    timers: list[TimerRecord]
-    pending: list[Submission]
+    tables: Tables
     call_count: int
     """The length of CallLog.unlogged at that time."""
 
@@ -114,7 +112,7 @@ class Checkpointer:
             self.subscriptions = subscriptions.StoredSubscriptions(
                 runtime, instance, parts.log.journal, self.sync_copies
             )
-        self.pending = PendingSubmissions(runtime)
+        self._ledger = parts.log.pins.ledger
         self._log_bytes_max = LOG_BYTES_MAX
         self._next_optional_at = 0.0
         """The time by which the latest checkpoint is amortized."""
@@ -134,10 +132,8 @@ class Checkpointer:
         self._advice = BlockingAdvice(runtime, instance.class_name, parts.commits)
         self._encode_s = 0.0
         self._snapshot: _Snapshot | None = None
-        self._protected: set[ObjectId] | None = None
-        """The objects of the last checkpoint, or None if no snapshot can follow that."""
-        self._sent: dict[int, Submission] = {}
-        """The unanswered calls of that checkpoint, by number."""
+        self._allows_snapshots = False
+        """Whether a snapshot can follow the last checkpoint."""
         self._takes_snapshots = not parts.log.is_replayed and SHARD_CODE not in spec.methods
         if self._takes_snapshots:
             parts.log.journal.before_append = self.watchdog.commit_if_lent
@@ -178,7 +174,7 @@ class Checkpointer:
 
     def _is_redundant(self, encoded: EncodedState) -> bool:
         """Return whether the dirty calls are reads."""
-        last, archive = self._last, self._log.archive
+        last = self._last
         if (
             last is None
             or store_of(self._instance.value).has_changes
@@ -191,19 +187,13 @@ class Checkpointer:
         self._deduplicator.table.write_update()
         if last.outputs != self._outputs():
             return False
-        timers, timer_refs = self._timers.records()
-        pending, refs = self._references([*encoded.refs, *timer_refs])
-        if refs and archive.collect(refs, archive.written):
-            return False
-        return (timers, pending, self._objects(refs)) == (last.timers, last.pending, last.objects)
+        self._update_ledger(encoded)
+        return not self._ledger.is_changed
 
     def _outputs(self) -> Outputs:
         tracker, code = self._log.interactions, (self._version, imported.changes)
         number = tracker.tasks.next_number - store_of(self._instance.value).loaded_numbers
         return Outputs(self._log.journal.end, number, tracker.unreplayable, code)
-
-    def _objects(self, refs: list[Ref]) -> set[tuple[ObjectId, bool]]:
-        return {(ref.id, ref.key in self._runtime.results) for ref in refs}
 
     def _changed_rng(self, *, always: bool = False) -> bytes:
         """Return the state of the generators, or b"" if the journal has it."""
@@ -299,32 +289,19 @@ class Checkpointer:
             self._log.interrupted or (is_compared and self._last and self._commits.may_be_reads)
         )
 
-    def _allow_snapshots(
-        self, encoded: EncodedState, pending: list[Submission], refs: list[Ref]
-    ) -> None:
-        """Record what a new checkpoint protects, if snapshots can follow it."""
-        self.analysis.state_bytes = encoded.nbytes
-        is_small = encoded.nbytes <= _SNAPSHOT_BYTES_MAX
-        if self._takes_snapshots and is_small and all(map(is_self_contained_call, pending)):
-            self._sent = {number_of(row.result): row for row in pending}
-            self._protected = {ref.id for ref in refs}
-
     def _take_snapshot(self) -> _Snapshot | None:
         """Return None if a checkpoint would have to protect more than the last one has."""
         log, outgoing = self._log, self._outgoing
         if (
-            self._protected is None
+            not self._allows_snapshots
             or log.interrupted
             or outgoing.attempts.earlier.is_changed
             or self._origin_key != (self._version, imported.changes)
             or (encoded := self.encode()) is None
         ):
             return None
-        timers, timer_refs = self._timers.records()
-        refs = [*encoded.refs, *timer_refs, *self._deduplicator.refs()]
-        if refs and not self._protected.issuperset(ref.id for ref in refs):
-            return None
-        if (pending := self._still_pending(refs)) is None:
+        self._update_ledger(encoded)
+        if self._ledger.needs_protection:
             return None
         self._deduplicator.table.write_update()
         if len(stored_code.used) != log.archive.code.count:
@@ -334,25 +311,14 @@ class Checkpointer:
         if self._last and self._commits.may_be_reads and self._last.state != identity_of(encoded):
             self._commits.require_checkpoint()
         numbers = {**mailbox.last_numbers}
-        return _Snapshot(state, numbers, mailbox.late_numbers(), timers, pending, len(log.unlogged))
-
-    def _still_pending(self, refs: list[Ref]) -> list[Submission] | None:
-        """Return the unanswered calls, or None unless the last checkpoint has what they need."""
-        if not (self._sent or self._outgoing.calls.pending):
-            return []
-        last, session = self._last, self._runtime.session
-        if last is None or last.outputs.next_number != session.tasks.next_number:
-            return None
-        with self._runtime.lock:
-            if not self._objects(refs) <= last.objects:
-                return None  # The journal must get the result of an answered call.
-            return [row for each, row in self._sent.items() if each in session.actors.by_number]
+        tables = self._tables(is_complete=False)
+        return _Snapshot(state, numbers, mailbox.late_numbers(), tables, len(log.unlogged))
 
     def _write_snapshot(self) -> None:
         """Commit the calls of the snapshot, while a later one may be running (any thread)."""
         snapshot = self._snapshot
         assert snapshot is not None
-        header = self._header(None, snapshot.pending, snapshot.timers, None, late=snapshot.late)
+        header = self._header(None, snapshot.tables, None, late=snapshot.late)
         header = header._replace(last_numbers=snapshot.last_numbers, is_final=False)
         record = header.header() + snapshot.state
         self._log.journal.append(journal_reader.CHECKPOINT, record)
@@ -405,15 +371,13 @@ class Checkpointer:
         # No journal holds 2**36 calls without a checkpoint.
         if self._commits.completed > _CALLS_MAX:
             self._end_at_last_number()
-        timers, timer_refs = self._timers.records()
-        state_refs = [*encoded.refs, *timer_refs]
         try:
-            arguments = self._append(encoded, state_refs, timers)
+            self._append(encoded)
         except OSError as error:
             if self._durability is None:
                 raise
             self._durability.on_failed_write("written", error)
-        log.pins.commit_checkpoint(state_refs, arguments)
+        log.pins.commit_checkpoint(encoded.refs)
         log.truncate()
         self._record_cost(started_at)
         log.interactions.reset()
@@ -442,20 +406,20 @@ class Checkpointer:
         if self._output_commit is not None:
             self._output_commit.await_journal()
 
-    def _append(
-        self, encoded: EncodedState, state_refs: list[Ref], timers: list[TimerRecord]
-    ) -> dict[ObjectId, list[Ref]]:
-        """Append the records, and return the arguments of the unanswered calls among them."""
+    def _append(self, encoded: EncodedState) -> None:
         log, journal, archive = self._log, self._log.journal, self._log.archive
         table, is_large = self._deduplicator.table, encoded.nbytes > SMALL_STATE_BYTES
-        pending, refs = self._references(state_refs)
-        arguments = arguments_of(pending) if pending else {}
+        self._outgoing.calls.has_resubmitted = False
+        if self._outgoing.calls.pending:
+            self._outgoing.take_answered()  # The checkpoint records that by dropping their rows.
+        self._update_ledger(encoded)
         live_bytes = journal.end - journal.start + encoded.nbytes
         preamble_bytes = self._preamble_bytes
         moves_start = preamble_bytes is None or live_bytes > max(
             _STALE_BYTES, _STALE_RATIO * preamble_bytes
         )
-        known = self._objects(refs)  # An outcome that arrives from now on may not be protected.
+        tables = self._tables(is_complete=moves_start)
+        refs = self._ledger.objects(is_complete=moves_start)
         objects = archive.collect(refs, set() if moves_start else archive.written) if refs else ()
         if moves_start and is_large and journal.needs_compaction:
             journal.begin_new_file(encoded.nbytes)
@@ -472,6 +436,7 @@ class Checkpointer:
         archive.write(objects)
         if self._durability is not None:
             stored_code.fetch(self._version.class_id)  # This adds it to the used code.
+            pending = tables.pending and self._ledger.with_dependencies(tables.pending)
             for task in (row.task for row in rows_for_resume(pending) if row.task is not None):
                 stored_code.fetch(task.function_id)
         origin = self._origin(always=moves_start)  # This adds the sources to the used code.
@@ -482,28 +447,26 @@ class Checkpointer:
         attempts = self._outgoing.attempts.checkpoint(always=moves_start)
         self._changed_rng(always=moves_start)
         late = self._instance.mailbox.late_numbers()
-        header = self._header(origin, pending, timers, attempts, late=late).header()
-        self._snapshot = self._protected = None
+        header = self._header(origin, tables, attempts, late=late).header()
+        self._snapshot = None
         self._unwritten_rng = b""
         store_of(self._instance.value).write_changes(journal, is_complete=moves_start)
-        self._allow_snapshots(encoded, pending, refs)
+        self.analysis.state_bytes = encoded.nbytes
+        self._allows_snapshots = self._takes_snapshots and encoded.nbytes <= _SNAPSHOT_BYTES_MAX
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])
         else:
             offset = journal.append(journal_reader.CHECKPOINT, b"".join([header, *encoded.parts]))
         if moves_start:
-            self._preamble_bytes = offset - begin
+            self._preamble_bytes = offset - begin + len(header)
             journal.start_at(begin)
         if self._has_reads:
-            state = identity_of(encoded)
-            self._last = LastCheckpoint(self._outputs(), state, timers, pending, known)
-        return arguments
+            self._last = LastCheckpoint(self._outputs(), identity_of(encoded))
 
     def _header(
         self,
         origin: Origin | None,
-        pending: list[Submission],
-        timers: list[TimerRecord],
+        tables: Tables,
         attempts: list[AttemptRecord] | None,
         *,
         late: list[tuple[bytes, list[int]]],
@@ -515,33 +478,27 @@ class Checkpointer:
             self._unwritten_rng,
             self._log.interactions.has_interacted(),
             origin,
-            pending,
-            timers,
+            tables.pending,
+            tables.timers,
             late=late,
             attempts=attempts,
             transient=[*self._instance.transient.substitutes],
             expired=self._replies.expired,
             shard=store_of(self._instance.value).record(),
             clock=self._timers.clock.mark() if self._timers.clock.is_used else None,
+            references=tables.references,
+            removed=tables.removed,
         )
 
-    def _references(self, state_refs: list[Ref]) -> tuple[list[Submission], list[Ref]]:
-        """Return the submissions without an outcome, and all objects that a restart needs."""
-        sent = self._outgoing.calls
-        refs = [*state_refs, *self._deduplicator.refs()]
-        sent.has_resubmitted = False
-        if sent.pending:
-            self._outgoing.take_answered()  # The checkpoint records that by leaving them out.
-        if not (state_refs or sent.pending):
-            return [], refs
-        self._log.pins.share(state_refs)
-        if self._runtime.session.tasks.open or self._runtime.session.tasks.ready:
-            self._runtime.sender.flush()  # This turns the tasks into batches, which rows() reads.
-        with self._runtime.lock:
-            ref_keys = [*sent.pending_numbers(), *(ref.key for ref in state_refs)]
-            rows = self.pending.rows(ref_keys)
-            refs += (restore(each) for row in rows for each in row.inputs)
-        return rows, refs
+    def _update_ledger(self, encoded: EncodedState) -> None:
+        ledger = self._ledger
+        ledger.put((STATE, None), None, encoded.refs)
+        self._timers.update_ledger(ledger)
+        store_of(self._instance.value).update_ledger(ledger)
+        ledger.update(self._outgoing.take_unlogged() if self._outgoing.calls.unlogged else ())
+
+    def _tables(self, *, is_complete: bool) -> Tables:
+        return self._ledger.tables(is_complete=is_complete or version.in_use() < CHANGES_SINCE)
 
     def _origin(self, *, always: bool) -> Origin | None:
         code = self._version

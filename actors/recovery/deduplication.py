@@ -8,10 +8,8 @@ share one object (content addressing).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -48,6 +46,7 @@ from .call_log import CallLog
 from .call_matching import MOVED, NESTED_BITS, Claim, Match, Verdict
 from .dedup_table import IN_MEMORY, RETURNED_NONE, DedupTable, FinishedCall, callee_of, claim_of
 from .idempotency_keys import parent_id_of
+from .ledger import OUTCOMES
 
 _REPORT = FinishedCall(b"", 0, "", b"", 0, RETURNED_NONE)
 """Answers a call that only reports finished parents, with None."""
@@ -118,11 +117,12 @@ class Deduplicator:
         return self._journal.append(kind, packb(content))
 
     def _dropped(self, parent: ParentId, position: int) -> None:
-        self._refs.pop((parent, position), None)
+        if self._refs.pop((parent, position), None) is not None:
+            self._pins.ledger.remove((OUTCOMES, (parent, position)))
 
-    def refs(self) -> Iterator[ObjectRef[Any]]:
-        """Yield the references that the table's outcomes need."""
-        return chain.from_iterable(self._refs.values())
+    def _keep(self, entry: FinishedCall, refs: list[ObjectRef[Any]]) -> None:
+        self._refs[entry.parent, entry.position] = refs
+        self._pins.ledger.put((OUTCOMES, (entry.parent, entry.position)), None, refs)
 
     def read(self, records: list[tuple[int, Any]], *, finished: int) -> None:
         """Rebuild the table and its references from the journal."""
@@ -130,7 +130,7 @@ class Deduplicator:
         for entry in self.table.with_objects():
             refs = self._references(entry)
             if refs:
-                self._refs[entry.parent, entry.position] = refs
+                self._keep(entry, refs)
                 self._accept(entry)
 
     def _accept(self, entry: FinishedCall) -> None:
@@ -149,7 +149,8 @@ class Deduplicator:
         """Give the objects in the table's outcomes their current ids, after a resume."""
         runtime = self._context.runtime
         for entry in list(self.table.with_objects()):
-            refs = self._refs.pop((entry.parent, entry.position), [])
+            refs = [*self._refs.get((entry.parent, entry.position), ())]
+            self._dropped(entry.parent, entry.position)
             for index, result in enumerate(entry.outcomes):
                 if result[0] == outcome.WITH_REFS:
                     value = runtime.objects.value(b"", result)
@@ -164,7 +165,7 @@ class Deduplicator:
                 entry.outcomes[index] = outcome.REMOTE_OUTCOME + ref.id
             self.table.replace(entry)
             if refs:
-                self._refs[entry.parent, entry.position] = self._references(entry)
+                self._keep(entry, self._references(entry))
 
     # -- calls -------------------------------------------------------------------------------------
 
@@ -498,7 +499,7 @@ class Deduplicator:
         if self._written:
             self._share_equal(entry)
         if refs := self._references(entry):
-            self._refs[identity] = refs
+            self._keep(entry, refs)
             # The node must know the objects that the journal names.
             self._context.runtime.sender.flush()
         self.table.add(entry, call=number)

@@ -109,6 +109,10 @@ class IdempotencyKeys:
         """Whether any parent has yet to be reported as finished."""
         return bool(self._parent or self._returned or self._unreported)
 
+    @property
+    def returned_count(self) -> int:
+        return len(self._returned)
+
     def begin(self, parent: ParentId, run: object = None) -> bool:
         """Make this the current parent; return whether earlier parents are waiting for settle().
 

@@ -49,6 +49,7 @@ from ..method_warnings import warn_once
 from ..origins import running_origins
 from .call_matching import NESTED_BITS
 from .idempotency_keys import IdempotencyKeys, lane_at, lane_of
+from .sweep import Sweep
 
 _READY = "__ray_ready__"
 _WITHOUT_REDUCER = frozenset((*PLAIN, ObjectRef))
@@ -83,6 +84,7 @@ class IdempotentCalls:
         """The digest of the last long pickle and its fingerprint, for a value sent repeatedly."""
         self._checked: object = None
         """The task and the number of routes for which on_submitted() has last searched those."""
+        self._sweep = Sweep()
         self._asked: set[ProcessId] = set()
         """The submitters that have not answered the latest requests for receipts."""
 
@@ -341,7 +343,10 @@ class IdempotentCalls:
         self._task = None, 0
         with self._lock:
             self.idempotency_keys.end()
-        self._settle()
+        # An idle worker comes here every 50 ms, for as long as any of its calls is unanswered.
+        is_last = not (journaled.has_pending if journaled else runtime.session.actors.by_number)
+        if self._sweep.is_due(self.idempotency_keys.returned_count) or is_last:
+            self._settle()
         if self.idempotency_keys.unconfirmed:
             self._ask_for_receipts()
         with self._lock:

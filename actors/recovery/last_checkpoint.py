@@ -11,8 +11,6 @@ from typing import NamedTuple
 
 from xxhash import xxh3_128
 
-from zray.journal.checkpoints import Submission, TimerRecord
-from zray.protocol.ids import ObjectId
 from zray.serialization.instance_state import EncodedState
 
 SMALL_STATE_BYTES = 1 << 20
@@ -30,15 +28,11 @@ class Outputs(NamedTuple):
 
 
 class LastCheckpoint(NamedTuple):
-    """The part of a checkpoint that a call can change."""
+    """The part of a checkpoint that a call can change, beside the ledger."""
 
     outputs: Outputs
     state: bytes | int
     """The result of identity_of()."""
-    timers: list[TimerRecord]
-    pending: list[Submission]
-    objects: set[tuple[ObjectId, bool]]
-    """The objects that a restart needs, each with whether it has an outcome."""
 
 
 def identity_of(encoded: EncodedState) -> bytes | int:

@@ -12,6 +12,7 @@ from zray.protocol.packing import packb
 from zray.session.routes import ActorRoute, retries_of
 
 from ..execution_context import CallForm, ExecutionContext
+from .arrivals import Arrivals
 from .attempt_log import AttemptLog
 from .attempts import HANDLES
 from .call_log import CallLog
@@ -37,6 +38,7 @@ class OutgoingCalls:
         self._deduplicator, self._output_commit = deduplicator, output_commit
         self._is_actor_thread = is_actor_thread
         self.calls = SentCalls(has_replica=output_commit is not None)
+        self._arrivals = Arrivals(context.runtime.session, self.calls.on_arrival)
         self.is_journaled = True
         """False in code that is meant to run again in each incarnation."""
         self.is_skipping = False
@@ -105,8 +107,8 @@ class OutgoingCalls:
         if self.has_pending and (answered := self.take_answered()):
             id_of = self._runtime.session.references.id_of
             log.pins.protect_results(answered)
-            log.journal.append(journal_reader.ANSWERED, packb(results := [*map(id_of, answered)]))
-            log.pins.release_answered(results)
+            log.journal.append(journal_reader.ANSWERED, packb([*map(id_of, answered)]))
+            log.pins.release_answered(answered)
 
     def abandon(self, numbers: set[int], failures: int) -> None:
         """Give up those of these calls to the actor itself that have crashed it too often.
@@ -138,7 +140,18 @@ class OutgoingCalls:
         with self._runtime.lock:
             is_pending = self._runtime.session.actors.by_number.__contains__
             commits = self._log.commits
-            return self.calls.take_answered(is_pending, max(commits.running, commits.completed))
+            self._arrivals.catch_up()
+            running = max(commits.running, commits.completed)
+            return self.calls.take_answered(is_pending, running, self._arrivals)
+
+    def take_unlogged(self) -> dict[int, None]:
+        with self._runtime.lock:
+            unlogged, self.calls.unlogged = self.calls.unlogged, {}
+        return unlogged
+
+    def close(self) -> None:
+        with self._runtime.lock:
+            self._arrivals.close()
 
     # -- During a replay -------------------------------------------------------------------------
 

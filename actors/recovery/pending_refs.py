@@ -12,9 +12,9 @@ watches, its calls to journaled actors, and the tasks that compute the arguments
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import filterfalse
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
@@ -60,6 +60,17 @@ class _Work(Struct):
     """The references that it keeps alive."""
     is_timed: bool = False
     sender: bytes = b""
+    delayed_by: ActorRoute | None = None
+
+
+class Described(NamedTuple):
+    """A Submission, with this process's keys for its objects."""
+
+    row: Submission
+    inputs: list[RefKey]
+    unresolved: list[RefKey]
+    delayed_by: ActorRoute | None
+    """Its route, if a restart must send this call only if it has not left by then."""
 
 
 def refs_in(keepalive: Any) -> Iterator[ObjectRef[Any]]:
@@ -78,8 +89,6 @@ class PendingSubmissions:
         self._runtime = runtime
         self._session = runtime.session
         self._classes: dict[bytes, TaskClass] = {}
-        self._flags: dict[ActorRoute, tuple[Any, ...]] = {}
-        """During rows(), the row of each route. Most calls share a few routes."""
 
     # -- Before a crash --------------------------------------------------------------------------
 
@@ -91,7 +100,6 @@ class PendingSubmissions:
         rows: dict[int, Submission] = {}
         for ref_key in ref_keys:
             self._add(ref_key, rows)
-        self._flags.clear()
         return list(rows.values())
 
     def _add(self, ref_key: RefKey, rows: dict[int, Submission]) -> None:
@@ -103,8 +111,14 @@ class PendingSubmissions:
         ):
             return
         number = task_number_of(ref_key)
-        if number in rows:
-            return
+        if number not in rows and (found := self.describe(number)) is not None:
+            for needed in found.unresolved:
+                self._add(needed, rows)
+            rows[number] = found.row
+
+    def describe(self, number: int) -> Described | None:
+        """Return a pending submission, unless it must not run again. This needs the lock too."""
+        session = self._session
         if number in session.watches.pending:
             found = self._describe_watch(number)
         elif number in session.actors.by_number:
@@ -112,19 +126,15 @@ class PendingSubmissions:
         else:
             found = self._describe_task(number)
         if found is None:
-            return
+            return None
         id_of = session.references.id_of
-        unresolved: list[tuple[ObjectId, Any]] = []
-        ids: list[ObjectId] = []
-        for needed, positions in found.ref_args.items():
-            self._add(needed, rows)
-            unresolved.append((id_of(needed), positions))
-        if unresolved or found.refs:
-            for each in {*found.ref_args, *(ref.key for ref in found.refs)}:
-                session.references.share(each)
-                ids.append(id_of(each))
-        work = found.returns, found.task, found.call, found.arguments, unresolved, ids
-        rows[number] = Submission(id_of(number), *work, found.is_timed, found.sender)
+        inputs = [*dict.fromkeys((*found.ref_args, *(ref.key for ref in found.refs)))]
+        for each in inputs:
+            session.references.share(each)
+        unresolved = [(id_of(needed), positions) for needed, positions in found.ref_args.items()]
+        work = found.returns, found.task, found.call, found.arguments, unresolved
+        row = Submission(id_of(number), *work, [*map(id_of, inputs)], found.is_timed, found.sender)
+        return Described(row, inputs, [*found.ref_args], found.delayed_by)
 
     def _describe_task(self, number: int) -> _Work | None:
         waiting = self._session.resolver.tasks.get(number)
@@ -150,18 +160,19 @@ class PendingSubmissions:
     def _describe_call(self, number: int) -> _Work | None:
         route = self._session.actors.by_number[number]
         call = route.pending[number]
+        is_repeatable = call.retries_left or route.is_journaled
         if call.returns < 0 or not (
-            call.retries_left
-            or route.is_journaled
+            is_repeatable
             # A key has committed this call with its state, and the call could not leave yet.
             or (call.sender and self._session.actors.is_delayed(route, call))
         ):
             return None
-        if (flags := self._flags.get(route)) is None:
-            flags = self._flags[route] = route.row()
-        pending = PendingCall(route.actor, flags, call.method, call.retries_left, call.deadline)
+        pending = PendingCall(
+            route.actor, route.row(), call.method, call.retries_left, call.deadline
+        )
         refs = [*filterfalse(self._runtime.actors.has_address, refs_in(call.keepalive))]
         work = _Work(call.returns, None, pending, b"", {}, refs, call.is_timed, call.sender)
+        work.delayed_by = None if is_repeatable else route
         if call.arguments is not None:
             work.arguments = call.arguments
             return work
@@ -310,18 +321,26 @@ def load_arguments(
     return (*args,), kwargs
 
 
-def arguments_of(rows: Iterable[Submission]) -> dict[ObjectId, list[ObjectRef[Any]]]:
-    """Return references to the inputs of each call that a restart sends again in any case."""
-    return {
-        row.result: [*map(restore, row.inputs)]
-        for row in rows
-        if row.inputs and row.call and (row.sender or idempotency_bytes_of(row.call.method))
-    }
+def is_always_resent(row: Submission) -> bool:
+    """Return whether a restart sends a call again even if the node has its result."""
+    return bool(row.call and (row.sender or idempotency_bytes_of(row.call.method)))
 
 
-def is_self_contained_call(row: Submission) -> bool:
-    """Return whether a row is a call with an idempotency key that needs no object."""
-    return bool(row.call and idempotency_bytes_of(row.call.method)) and not row.inputs
+def with_dependencies(
+    rows: Iterable[Submission], find: Callable[[ObjectId], Submission | None]
+) -> list[Submission]:
+    """Return rows in the order of their submission, each after the rows of its arguments."""
+    ordered: dict[ObjectId, Submission] = {}
+    stack = sorted(rows, key=lambda row: number_of(row.result), reverse=True)
+    while stack:
+        ids = (each for each, _positions in stack[-1].unresolved)
+        found = (find(object_id(owner_of(each), task_number_of(number_of(each)))) for each in ids)
+        if missing := [row for row in found if row is not None and row.result not in ordered]:
+            stack += missing
+        else:
+            row = stack.pop()
+            ordered.setdefault(row.result, row)
+    return [*ordered.values()]
 
 
 def _outlives_run(row: Submission) -> bool:

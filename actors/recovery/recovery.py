@@ -257,6 +257,8 @@ class Recovery:
 
     def close(self) -> None:
         self.suspend_journal()
+        self.parts.outgoing.close()
+        self.parts.log.pins.ledger.close()
         if self.parts.durability is not None:
             self.parts.durability.unlock()
 

@@ -3,7 +3,7 @@
 The node holds all references of a dead worker until its actor has restarted. So it is enough that
 this process holds them, and that the node knows it. There are four kinds:
 
-- The references in the latest checkpoint.
+- The references in the latest checkpoint, which the Ledger holds.
 - The arguments of the outgoing calls that it lists as unanswered, until the journal has the answer.
 - The objects that logged calls have read, as arguments or with get(). These are *pinned* until the
   next checkpoint, and count towards the size of the log.
@@ -31,7 +31,7 @@ from zray.journal import journal_reader
 from zray.journal.journal import Journal
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, nested_inputs, stored_inputs
-from zray.protocol.ids import ObjectId, ProcessId, owner_of, task_number_of
+from zray.protocol.ids import ObjectId, ProcessId, owner_of
 from zray.protocol.method_names import ParentId
 from zray.protocol.packing import packb
 from zray.protocol.purposes import Purpose
@@ -42,6 +42,7 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import BATCHED, batch_of, members_of
 from .interactions import InteractionTracker
+from .ledger import Ledger
 from .object_archive import ObjectArchive, Ref
 from .output_commit import OutputCommit
 
@@ -76,11 +77,7 @@ class ReferencePins:
         """The retained references that the actor no longer has. Any thread may append."""
         self._retained: dict[int, tuple[weakref.ref[Ref], Ref]] = {}
         """The actor's reference and a second one, by the id() of the weak reference."""
-        self._state_refs: list[Ref] = []
-        self.sent_arguments: dict[ObjectId, list[Ref]] = {}
-        """Those of the checkpoint's unanswered calls, by the id of the result."""
-        self._later_returns: dict[int, list[Ref]] = {}
-        """The state's references that are not the first result of their call, by that call."""
+        self.ledger = Ledger(context.runtime)
         self._pinned: dict[ObjectId, Ref] = {}
         self._nested: dict[ObjectId, Ref] = {}
         """Those of pin_nested(). They may be pending, so pin() must still protect their values."""
@@ -248,18 +245,17 @@ class ReferencePins:
         """Archive the results of answered calls, if the actor still refers to them."""
         references = self._references
         with self._runtime.lock:
-            shared = [number for number in numbers if references.is_shared(number)]
+            results = (key for each in numbers for key in {each, *self.ledger.results_of(each)})
+            shared = [*filter(references.is_shared, results)]
             for number in shared:
                 references.add(number)
             refs: list[Ref] = [ObjectRef(self._runtime, number) for number in shared]
-        if self._later_returns:
-            refs += (ref for number in numbers for ref in self._later_returns.get(number, ()))
         if refs:
             self._protect(refs)
 
-    def release_answered(self, results: list[ObjectId]) -> None:
+    def release_answered(self, numbers: list[int]) -> None:
         """Release the arguments of outgoing calls, because the journal has their answers."""
-        refs = [self.sent_arguments.pop(each) for each in results if each in self.sent_arguments]
+        refs = self.ledger.take_inputs(numbers)
         if refs and self._output_commit is not None:
             self._output_commit.keep_for_replica(refs)
 
@@ -291,6 +287,8 @@ class ReferencePins:
             self._output_commit.await_replicas(sorted(each for each, _has_outcome in missing))
         if is_checkpoint:
             self._replicated.clear()
+            # Their values may have arrived unnoticed.
+            self._output_commit.require_objects(map(self._references.id_of, self.ledger.foreign))
         self._replicated |= needed
         if objects := [ref.id for ref in refs]:
             self._output_commit.require_objects(objects)  # A value may have arrived unnoticed.
@@ -325,19 +323,12 @@ class ReferencePins:
         self._recreated = self._archive.recreate(archived, is_resumed=is_resumed)
         return refs
 
-    def commit_checkpoint(
-        self, state_refs: Sequence[Ref], sent_arguments: dict[ObjectId, list[Ref]]
-    ) -> None:
-        """Pin the references of a new checkpoint, and release everything else."""
-        earlier = (self._state_refs, self._pinned, self._nested, self.sent_arguments)
+    def commit_checkpoint(self, state_refs: Sequence[Ref]) -> None:
+        """Release everything that a new checkpoint does not need."""
+        earlier = (self.ledger.on_checkpoint(), self._pinned, self._nested)
         if self._output_commit is not None and any(earlier):
             # A failover starts from the previous checkpoint until the replica has this one.
             self._output_commit.keep_for_replica(earlier)
-        self.sent_arguments = sent_arguments
-        self._state_refs, self._later_returns = list(state_refs), {}
-        for ref in state_refs:
-            if type(ref.key) is int and task_number_of(ref.key) != ref.key:
-                self._later_returns.setdefault(task_number_of(ref.key), []).append(ref)
         self._pinned_before = {*self._pinned, *(ref.id for ref in state_refs)}
         self._pinned, self._nested, self._retained, self.nbytes = {}, {}, {}, 0
         self.created.clear()

@@ -48,10 +48,10 @@ from .checkpointer import REPLAY_S_MAX
 from .checksums import ChecksummedValues
 from .code_selection import CodeSelection, load_requested
 from .components import Components
-from .pending_refs import arguments_of, resumed_rows
+from .pending_refs import is_always_resent, resumed_rows, with_dependencies
 from .replay.hook_runner import HookRunner
 from .replay.replayer import Replayer, call_of
-from .state_store import restore_rows, store_of
+from .state_store import restore_references, restore_rows, store_of
 
 if TYPE_CHECKING:
     from .migrator import Migrator
@@ -332,14 +332,14 @@ class Restorer:
 
     def _load_checkpoint(self, version: ClassVersion, *, is_resumed: bool) -> None:
         contents, instance, parts, log = self._contents, self._instance, self._parts, self._log
-        checkpoint, pending = contents.checkpoint, parts.checkpointer.pending
+        checkpoint, pending = contents.checkpoint, log.pins.ledger.submissions
         assert checkpoint is not None
         self._commits.restore(checkpoint.completed)
         anchor = instance.info.database
         anchor.version, anchor.key_count, anchor.timer_count = checkpoint.shard
         instance.mailbox.set_admitted(checkpoint.last_numbers, checkpoint.late)
         self._replayer.replies += checkpoint.replies
-        rows = [*checkpoint.pending]
+        rows = with_dependencies(checkpoint.pending, {x.result: x for x in checkpoint.pending}.get)
         if is_resumed:
             finished = contents.answered | contents.objects.keys()
             rows, lost = resumed_rows(rows, finished)
@@ -350,7 +350,8 @@ class Restorer:
             held = list[Any]()
         else:
             rows, held = pending.lost(rows, contents.answered)
-            log.pins.sent_arguments = arguments_of(rows)  # A further crash needs them again.
+            inputs = (each for row in rows if is_always_resent(row) for each in row.inputs)
+            log.pins.ledger.released += map(restore, inputs)  # A further crash needs them again.
             parts.replies.expired.update(checkpoint.expired)
         if checkpoint.clock is not None:
             parts.timers.clock.restore(checkpoint.clock)
@@ -358,6 +359,7 @@ class Restorer:
         held += pending.resubmit(rows, self._context.values, parts.outgoing.calls, is_resumed)
         with parts.replaying(), log_prefix.silent():
             instance.value = version.decode(contents.state)
+            restore_references(instance.value, checkpoint.references)
             parts.timers.load(checkpoint.timers)
             log.pins.retain_created()
         held.clear()  # The state has its own references now.

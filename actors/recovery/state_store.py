@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from zray.journal.checkpoints import ShardRecord
+from zray.journal.checkpoints import ShardRecord, StoredRef
 from zray.journal.journal import Journal
+from zray.refs import restore
+
+from .ledger import Ledger
 
 
 class StateStore:
@@ -22,6 +25,9 @@ class StateStore:
 
     def before_checkpoint(self) -> None:
         """Bring the instance's attributes up to date, because they are about to be pickled."""
+
+    def update_ledger(self, _ledger: Ledger, /) -> None:
+        """Put the references that the pickle lacks into the ledger."""
 
     def write_changes(self, _journal: Journal, /, *, is_complete: bool) -> None:
         """Append the state outside those attributes. The checkpoint that follows commits it."""
@@ -47,6 +53,14 @@ class HasStore:
     store: StateStore
     _rows: Any
     """None in a checkpoint whose rows are in ROWS records."""
+    _live: dict[bytes, list[Any]]
+
+
+def restore_references(value: object, references: Iterable[StoredRef]) -> None:
+    """Give a shard that has just been unpickled the references of its checkpoint's header."""
+    if isinstance(value, HasStore):
+        for each in references:
+            value._live[each.name] = [restore(each.id, each.inlined), each.row_count]
 
 
 def restore_rows(value: object, rows: Mapping[bytes, bytes | None]) -> None:

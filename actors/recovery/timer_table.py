@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zray import errors
 from zray.client.call_timers import Timer
 from zray.compat.legacy_calls import called_key
-from zray.journal.checkpoints import Checkpoint, ClockMark, TimerRecord
+from zray.journal.checkpoints import TIMERS, Checkpoint, ClockMark, TimerRecord
 from zray.journal.journal_reader import JournaledCall
 from zray.protocol import knobs
 from zray.protocol.ids import ObjectId
@@ -35,7 +35,9 @@ from zray.supervision import watch_route
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from ..methods.timer_clock import TimerClock
+from .ledger import Ledger
 from .object_archive import Ref
+from .sweep import Sweep
 
 if TYPE_CHECKING:
     from zray.actor import ActorMethod
@@ -143,6 +145,9 @@ class TimerTable:
         self._context, self._runtime, self._instance = context, context.runtime, instance
         self._outgoing, self._is_in_call = outgoing, is_in_call
         self._timers: dict[ObjectId, _JournaledTimer] = {}
+        self._changed: dict[ObjectId, None] = {}
+        """The timers whose entries in the ledger are outdated."""
+        self._sweep = Sweep()
         self._due: deque[_JournaledTimer] = deque()
         """The timers whose __zray_timer__ calls wait to be sent."""
         self._is_started = False
@@ -186,7 +191,7 @@ class TimerTable:
         runtime = self._runtime
         ref = runtime.call_timers.add(timer)
         timer.id, timer.owner = timer_id or ref.id, self._instance.info
-        self._timers[timer.id] = timer
+        self._timers[timer.id], self._changed[timer.id] = timer, None
         if old_placeholder:
             with runtime.lock:
                 runtime.session.references.recreated[old_placeholder] = timer.number
@@ -222,15 +227,17 @@ class TimerTable:
             return
         timer.due = next_due
         self._runtime.call_timers.on_sent(timer, result)
+        self._changed[timer_id] = None
         if timer.period_s is None:
             timer.inputs = []
-            self._prune()
+            if len(self._timers) > 2 * len(self._runtime.session.timers):
+                self._prune()
 
     def end(self, timer_id: ObjectId, error: bytes) -> None:
         """Remove a timer. This is __zray_end_timer__."""
         timer = self._timers.get(timer_id)
         if timer is not None and timer.result is None:
-            del self._timers[timer_id]
+            self._remove(timer_id)
             self._runtime.call_timers.finish(timer, error)
 
     def end_for_key(self, key: bytes, held: Container[object]) -> None:
@@ -244,15 +251,16 @@ class TimerTable:
                 self.end(timer.id, timers.cancelled_outcome(timer))
                 timers.cancel(timer)  # A call in flight would create the key again.
 
-    def _prune(self, *, always: bool = False) -> None:
+    def _prune(self) -> None:
         """Forget the timers whose calls have returned."""
         pending = self._runtime.session.timers
-        if always or len(self._timers) > 2 * len(pending):
-            self._timers = {
-                timer_id: each
-                for timer_id, each in self._timers.items()
-                if each.result is None or each.number in pending
-            }
+        for timer_id, each in [*self._timers.items()]:
+            if each.result is not None and each.number not in pending:
+                self._remove(timer_id)
+
+    def _remove(self, timer_id: ObjectId) -> None:
+        self._timers.pop(timer_id, None)
+        self._changed[timer_id] = None
 
     # -- From the background ---------------------------------------------------------------------
 
@@ -292,7 +300,7 @@ class TimerTable:
     def request_end(self, timer: _JournaledTimer, error: bytes) -> bool:
         """Remove a timer and return True, or have a call of the actor remove it later."""
         if self.is_in_actor():
-            self._timers.pop(timer.id, None)
+            self._remove(timer.id)
             return True
         self._context.call_soon(partial(self._send, _END, timer.id, error))
         return False
@@ -314,20 +322,20 @@ class TimerTable:
 
     # -- Checkpoints -----------------------------------------------------------------------------
 
-    def records(self) -> tuple[list[TimerRecord], list[Ref]]:
-        """Return the timers for a checkpoint, and the objects that they need."""
-        if not self._timers:
-            return [], []
-        self._prune(always=True)
-        records, refs = list[TimerRecord](), list[Ref]()
-        for each in self._timers.values():
-            result = None if each.result is None else each.result.id
-            payload = b"" if result else each.payload
-            records.append(
-                TimerRecord(each.id, each.ref.id, payload, each.due, each.period_s, result)
-            )
-            refs += each.inputs if each.result is None else (each.result,)
-        return records, refs
+    def update_ledger(self, ledger: Ledger) -> None:
+        """Put the changed timers into the ledger, with the objects that they need."""
+        if self._timers and self._sweep.is_due(len(self._timers)):
+            self._prune()
+        changed, self._changed = self._changed, {}
+        for timer_id in changed:
+            if (timer := self._timers.get(timer_id)) is None:
+                ledger.remove((TIMERS, timer_id))
+                continue
+            result = None if timer.result is None else timer.result.id
+            payload = b"" if result else timer.payload
+            row = TimerRecord(timer_id, timer.ref.id, payload, timer.due, timer.period_s, result)
+            refs = timer.inputs if timer.result is None else (timer.result,)
+            ledger.put((TIMERS, timer_id), row, refs)
 
     def reserve(self, rows: Iterable[TimerRecord]) -> list[Ref]:
         """Create the placeholders of a checkpoint's timers, before anything is unpickled."""

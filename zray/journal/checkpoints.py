@@ -2,6 +2,10 @@
 
 The header is one msgpack list. A new field goes at its end, and earlier formats lack the last ones.
 The state is out of band because msgpack would copy it, and is limited to 4 GiB.
+
+Three tables of the header can grow with a backlog: the pending submissions, the timers and a
+shard's references. A header may have only their changes since the previous checkpoint. The first
+checkpoint of an incarnation, and the first after the journal's start, have them whole.
 """
 
 from __future__ import annotations
@@ -17,9 +21,14 @@ from zray.protocol.specs import TaskSpec
 
 from .journal import DamagedJournalError
 
-_FORMAT = 3
+_WHOLE_FORMAT = 3
 """In format 3 the attempts may be left out, their calls have positions, and the deduplication table
-has marks and streams."""
+has marks and streams. It serves every header that has no changes of tables and no references."""
+_FORMAT = 4
+CHANGES_SINCE = 7
+"""The cluster version from which a header may need format 4."""
+PENDING, TIMERS, STORED_REFS = range(3)
+"""The numbers of the tables."""
 _MSGPACK_LIST = 0x90
 """A small checkpoint of release 0.1 has no format byte, and starts with this or a higher one."""
 
@@ -162,6 +171,30 @@ class Submission(NamedTuple):
         return cls(result, returns, task and TaskSpec(*task), call and PendingCall(*call), *rest)
 
 
+class StoredRef(NamedTuple):
+    """An object that the rows of a shard refer to (actors/keyed/stored_refs.py)."""
+
+    name: ObjectId
+    """Its id in those rows."""
+    id: ObjectId
+    row_count: int
+    inlined: bytes | None
+    """Its outcome, if that is small, as in a pickled reference."""
+
+
+Row = Submission | TimerRecord | StoredRef
+"""The first field of each is its id in its table."""
+
+
+class Tables(NamedTuple):
+    """The fields of a Checkpoint with the same names."""
+
+    pending: list[Submission]
+    timers: list[TimerRecord]
+    references: list[StoredRef]
+    removed: list[tuple[int, ObjectId]] | None
+
+
 class Checkpoint(NamedTuple):
     """The header of a CHECKPOINT."""
 
@@ -190,15 +223,23 @@ class Checkpoint(NamedTuple):
     shard: ShardRecord = ShardRecord()
     clock: ClockMark | None = None
     """None if the actor has had no timer, and in earlier releases, which use the time of day."""
+    references: Sequence[StoredRef] = ()
+    """Those of a shard that its pickled state lacks."""
+    removed: Sequence[tuple[int, ObjectId]] | None = None
+    """None if the three tables are whole. Otherwise they have the new and the changed rows, and
+    this has the table and the id of each removed one."""
 
     def header(self) -> bytes:
         """Return the start of the record."""
         database, key_count, timer_count = self.shard
         pending = [each.row() for each in self.pending] if self.pending else ()
         middle = pending, self.timers, database, key_count, self.late, self.attempts
-        clock = () if self.clock is None else (self.clock,)
-        packed = packb((*self[:6], *middle, self.transient, timer_count, self.expired, *clock))
-        return bytes([_FORMAT]) + len(packed).to_bytes(8, "big") + packed
+        added: tuple[Any, ...] = () if self.clock is None else (self.clock,)
+        number = _WHOLE_FORMAT
+        if self.references or self.removed is not None:
+            number, added = _FORMAT, (self.clock, self.references, self.removed)
+        packed = packb((*self[:6], *middle, self.transient, timer_count, self.expired, *added))
+        return bytes([number]) + len(packed).to_bytes(8, "big") + packed
 
 
 def unpack_checkpoint(data: bytes | memoryview) -> tuple[Checkpoint, bytes | memoryview]:
@@ -216,7 +257,8 @@ def unpack_checkpoint(data: bytes | memoryview) -> tuple[Checkpoint, bytes | mem
 
 
 def _from_fields(*fields: Any) -> Checkpoint:
-    stored, clock = fields[:15], fields[15:]
+    stored, added = fields[:15], fields[15:]
+    clock, references, removed = added + (None, (), None)[len(added) :]
     defaults: tuple[Any, ...] = (None, (), (), None, None, (), (), None, 0, ())[len(stored) - 5 :]
     completed, last_numbers, replies, rng_state, is_final, origin, *rest = stored + defaults
     pending, timers, database, key_count, late, attempts, transient, timer_count, expired = rest
@@ -234,5 +276,7 @@ def _from_fields(*fields: Any) -> Checkpoint:
         transient,
         dict(expired),
         ShardRecord(database and DatabaseVersion(*database), key_count, timer_count),
-        ClockMark(*clock[0]) if clock else None,
+        clock and ClockMark(*clock),
+        [*map(StoredRef._make, references)] or (),
+        removed,
     )

@@ -160,6 +160,8 @@ class JournalContents:
         self.values: list[Any] = []
         """The nondeterministic values that __init__ read."""
         self.checkpoint: Checkpoint | None = None
+        """The last one. Its tables are whole, except in split_at_checkpoints()."""
+        self._tables: tuple[dict[ObjectId, Any], ...] = ({}, {}, {})
         self.state: bytes | memoryview = b""
         self.rng_state = b""
         self.first = 1
@@ -182,6 +184,14 @@ class JournalContents:
         """The archived objects. Each follows the objects that it refers to."""
         for kind, data in records:
             self._add(kind, data)
+        self._complete_tables()
+
+    def _complete_tables(self) -> None:
+        if self.checkpoint is not None and self.checkpoint.removed is not None:
+            pending, timers, references = ([*each.values()] for each in self._tables)
+            self.checkpoint = self.checkpoint._replace(
+                pending=pending, timers=timers, references=references, removed=None
+            )
 
     @classmethod
     def split_at_checkpoints(cls, records: Iterable[Record]) -> Iterator[JournalContents]:
@@ -229,6 +239,13 @@ class JournalContents:
 
     def _read_checkpoint(self, checkpoint: Checkpoint, state: bytes | memoryview) -> None:
         self.checkpoint, self.state = checkpoint, state
+        if checkpoint.removed is None:
+            self._tables = {}, {}, {}
+        for table, row_id in checkpoint.removed or ():
+            self._tables[table].pop(row_id, None)  # The row may never have been written.
+        changed: list[Any] = [checkpoint.pending, checkpoint.timers, checkpoint.references]
+        for rows_by_id, changed_rows in zip(self._tables, changed, strict=True):
+            rows_by_id.update((row[0], row) for row in changed_rows)
         if self._uncommitted_rows:
             (is_snapshot, rows), self._uncommitted_rows = self._uncommitted_rows, ()
             if is_snapshot:

@@ -261,9 +261,13 @@ class ActorSubmitter:
 
     def is_delayed(self, route: ActorRoute, call: ActorCall) -> bool:
         """Return whether a call waits in this process, so that a flush does not send it."""
-        if route.process is None or route.process in self.congested:
+        if self.is_stalled(route):
             return call.number in route.pending
         return self.blocking_call(route, call) is not None
+
+    def is_stalled(self, route: ActorRoute) -> bool:
+        """Return whether all new calls of a route wait in this process."""
+        return route.process is None or route.process in self.congested
 
     def cancel_sent(self, number: int, error: bytes) -> None:
         """Record that a sent call is being cancelled, so that no later incarnation runs it."""

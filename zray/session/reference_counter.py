@@ -219,6 +219,7 @@ class ReferenceCounter:
         """Keep the value that was piggybacked on an unpickled reference."""
         if isinstance(key, bytes) and key not in self.locating:  # Otherwise the node will reply.
             self.results.setdefault(key, result)
+            self.record_arrivals((key,))
 
     def restore(self, key: RefKey) -> None:
         """Count an unpickled reference. The first one takes a unit at the node."""
