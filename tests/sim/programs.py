@@ -20,6 +20,11 @@ def sleep(seconds: float) -> None:
     kernel.sleep(seconds)
 
 
+def compute(seconds: float) -> None:
+    """Let time pass without a wait, so that no other thread runs meanwhile."""
+    kernel.running.world.now += seconds
+
+
 def now() -> float:
     """Return time.time(), whose readings a journaled actor records."""
     return kernel.running.process.patches.get("time.time", lambda: kernel.running.world.now)()
