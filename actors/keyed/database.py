@@ -14,7 +14,8 @@ In format 2, the first byte of a row's key gives its kind:
     t  a due time and a timer's id follow; the value is the packed key that has set the timer
     r  the key of another row follows; the value lists the references in that row (stored_refs.py)
     v  an object's id follows; the value is [its outcome, the number of rows that refer to it]
-    q  a caller and the number of an unfinished call follow (open_calls.py)
+    q  a caller and a call number follow; the value is the shard's id and, from cluster version 7, a
+       bitmap of the unfinished calls from that number on (open_calls.py)
     o  a call id follows; the value is a call that must finish
     a  a call id and an index follow; the value is an AttemptRecord
     p  the key of a state's row and two digests follow; the value is a SubscriptionRow

@@ -1,7 +1,8 @@
 """The rows of a shard's unfinished calls. Checkpoints are written while those wait or run.
 
-- A checkpoint has each caller's highest call number, and a row for each *hole*: a lower call that
-  has not finished. After a crash the caller sends that call again, and it is no duplicate.
+- A checkpoint has each caller's highest call number, and its *holes*: the lower calls that have not
+  finished. After a crash the caller sends such a call again, and it is no duplicate. A row is a
+  bitmap of consecutive numbers, because the whole backlog of a hot key consists of holes.
 - A turn with an output has rows with its attempts (recovery/attempts.py).
 - A turn that has called a journaled actor is *open*: a row has its call, which runs again first
   after a crash, even if its caller is gone.
@@ -10,11 +11,13 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Set
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.compat.legacy_calls import old_form
 from zray.journal.checkpoints import AttemptRecord
+from zray.protocol import version
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.packing import packb, unpackb
 from zray.refs import restore
@@ -31,6 +34,9 @@ from .turn import ActiveKey, LocalCall, Turn
 if TYPE_CHECKING:
     from .shard_store import ShardStore
     from .stored_refs import Ref
+
+_BITMAPS_SINCE = 7
+_BITMAP_BITS = 256
 
 
 class _OpenRow(NamedTuple):
@@ -84,11 +90,21 @@ class OpenCalls:
         """The interrupted calls that their callers have not sent again yet."""
         self.expected: set[CallId] = set()
         """The holes of earlier incarnations whose calls have not arrived again."""
-        for row, actor in [*store.scan(HOLE)]:
-            if actor == instance.actor:
-                self.expected.add((row[:-8], int.from_bytes(row[-8:], "big")))
-            else:
-                store.put(HOLE + row, None)
+        self._bits = _BITMAP_BITS if version.in_use() >= _BITMAPS_SINCE else 1
+        """The numbers that share a row. A row without a bitmap has only its own number."""
+        self._bitmaps: dict[CallId, int] = {}
+        """The stored holes, by the first number of their row."""
+        self._flipped: set[CallId] = set()
+        """The calls that have become holes, or have ceased to be, since the last checkpoint."""
+        for row, value in [*store.scan(HOLE)]:
+            store.put(HOLE + row, None)  # The row may have had another size.
+            if value.startswith(instance.actor):
+                client, first = row[:-8], int.from_bytes(row[-8:], "big")
+                bitmap = int.from_bytes(value[len(instance.actor) :], "little") or 1
+                offsets = (at for at in range(bitmap.bit_length()) if bitmap >> at & 1)
+                self.expected.update((client, first + at) for at in offsets)
+        self._flipped |= self.expected
+        self.record_holes()
 
     # -- Holes -----------------------------------------------------------------------------------
 
@@ -109,7 +125,7 @@ class OpenCalls:
         if identity in self._unrecorded:
             self._unrecorded.remove(identity)
         else:
-            self._store.put(_hole_row(client, number), None)
+            self._flipped ^= {identity}
             self.unclaimed.discard(identity)
             self.on_finished(identity)
 
@@ -117,12 +133,26 @@ class OpenCalls:
         """Delete the holes whose callers will never send their calls again."""
         for client, number in sorted(each for each in self.expected if each[0] in gone):
             self.expected.remove((client, number))
-            self._store.put(_hole_row(client, number), None)
+            self._flipped ^= {(client, number)}
             self.on_finished((client, number))
 
     def record_holes(self) -> None:
-        while self._unrecorded:
-            self._store.add(_hole_row(*self._unrecorded.pop()), self._instance.actor)
+        if not (self._unrecorded or self._flipped):
+            return
+        changes, bits = defaultdict[CallId, int](int), self._bits
+        for calls in (self._unrecorded, self._flipped):
+            while calls:
+                client, number = calls.pop()
+                changes[client, number - number % bits] ^= 1 << number % bits
+        for first, change in changes.items():
+            old = self._bitmaps.pop(first, 0)
+            if bitmap := old ^ change:
+                self._bitmaps[first] = bitmap
+                tail = bitmap.to_bytes((bitmap.bit_length() + 7) // 8, "little")
+                write = self._store.put if old else self._store.add
+                write(_hole_row(*first), self._instance.actor + (tail if bitmap > 1 else b""))
+            elif old:
+                self._store.put(_hole_row(*first), None)
 
     # -- Turns -----------------------------------------------------------------------------------
 

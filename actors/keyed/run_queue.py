@@ -16,6 +16,9 @@ from .interleaving import Interleaving
 from .open_calls import OpenCalls
 from .turn import UNLOAD, ActiveKey, LocalCall, Turn
 
+READY_MAX = knobs.waits(128, tiny=1)
+"""The number of keys that a shard lets wait for a turn before it stops routing ahead. Further calls
+wait in their order of arrival, because each such key needs a mailbox."""
 _SPARES_MAX = knobs.tunes(128, tiny=1)
 """The number of empty mailboxes that a shard keeps for the next calls."""
 

@@ -2,7 +2,8 @@
 
 _route() drops a call that its caller has sent before, and puts any other into the Mailbox of its
 key, which runs one *turn* at a time (turn_runner.py). A turn that waits may let those of other
-keys run (interleaving.py). The *hub* is the worker's main loop, in which no turn runs.
+keys run (interleaving.py). The *hub* is the worker's main loop, in which no turn runs. The keys take
+turns (round robin), so the shard routes ahead of them, past the backlog of a hot key.
 
 A turn changes its key's state only at its end. A checkpoint therefore has each key's state from
 between two of its calls, whichever turns are waiting, and it lists the unfinished calls. The shard
@@ -58,7 +59,7 @@ from .hub import Hub
 from .key_methods import KeyMethods
 from .open_calls import OpenCalls, open_row
 from .pauses import Pauses
-from .run_queue import RunQueue
+from .run_queue import READY_MAX, RunQueue
 from .running_turn import RunningTurn
 from .shard import Shard
 from .subscriptions import KeySubscriptions
@@ -132,6 +133,10 @@ class ShardExecutor:
         )
         self._watches: dict[bytes, list[ActorCall]] = {}
         self._postponed_at = 0
+        self._overrun_s: float | None = None
+        """The time by which the last slice has overrun, if it has scheduled the next one."""
+        self._last_key: ActiveKey | None = None
+        """The key of the latest turn, which queues behind the calls that have arrived meanwhile."""
         if loop is not None:
             vars(loop)["run_in_executor"] = partial(self._run_in_executor, loop.run_in_executor)
         self._install_hooks()
@@ -188,9 +193,9 @@ class ShardExecutor:
     # -- For the worker --------------------------------------------------------------------------
 
     def dispatch(self, instance: Instance) -> None:
-        if self.hub.loop is None:
+        if self.hub.loop is None and self._overrun_s is None:
             self._run()
-        else:
+        else:  # The calls that are still in the worker's queue join the same slice.
             self.queue.run_soon()
 
     def abandon(self, _instance: Instance, /) -> None:
@@ -310,27 +315,35 @@ class ShardExecutor:
 
     def _run(self) -> None:
         """Route calls and start turns for one time slice, and commit when nothing is left."""
-        context, mailbox, end = self.context, self.instance.mailbox, _now() + _SLICE_S
+        context, mailbox = self.context, self.instance.mailbox
         fibers, is_idle = self.fibers, False
         if context.runtime.connection.transport.unsent_bytes:
             self.dispatcher.slow_callers.update()
         with self.instance.lock:
             mailbox.park(in_inbox=True)
         self.queue.is_running = True
+        overrun_s, self._overrun_s = self._overrun_s, None
+        if len(mailbox.inbox) > 1 or overrun_s is not None:
+            self._route_ahead(_SLICE_S + (overrun_s or 0.0))  # As long as the turns have taken.
+        end = _now() + _SLICE_S
         while not (is_idle or mailbox.is_closed):
             if (now := _now()) > end or fibers.starting >= _STARTING_MAX:
                 if fibers.starting >= _STARTING_MAX:
                     knobs.reached("_STARTING_MAX")
+                self._overrun_s = max(0.0, now - end)
                 context.runtime.receiver.read_in_background()
                 self.queue.run_soon()
                 break
             if mailbox.inbox:
-                self._route()
+                self._route(may_upgrade=False)
             if (key := self.queue.next_key()) is None:
                 is_idle = not mailbox.inbox
+                if not is_idle:
+                    self._route(may_upgrade=True)
                 continue
             if is_gated := key in fibers.gated:
                 fibers.open_gate(key)
+            self._last_key = key
             self._start(key, now)
             if is_gated and self.hub.loop is not None:
                 # Its task must take its step first, which may be exclusive again.
@@ -408,11 +421,26 @@ class ShardExecutor:
             target = call.decoded = current_target(target, lambda: load(call.arguments)[0])
         return target
 
-    def _route(self) -> None:
+    def _route_ahead(self, budget_s: float) -> None:
+        """Route calls until enough keys wait for a turn. A hot key is only one of those."""
+        mailbox, ready, end = self.instance.mailbox, self.queue.ready, _now() + budget_s
+        while mailbox.inbox and _now() < end:
+            if len(ready) >= READY_MAX:
+                knobs.reached("READY_MAX")
+                break
+            if not self._route(may_upgrade=False):
+                break
+        if self._last_key in ready:
+            ready.move_to_end(self._last_key)
+
+    def _route(self, *, may_upgrade: bool) -> bool:
+        """Route the next call, or return False. An upgrade overtakes no call that can start."""
         instance = self.instance
         call = instance.mailbox.inbox[0]
         target = self._target_of(call)
         packed, name = target.key, target.name
+        if packed is None and name == UPGRADE and not may_upgrade:
+            return False
         key = None if packed is None or name == WATCH_KEY else self.activations.find(packed)
         with instance.lock:
             instance.mailbox.inbox.popleft()
@@ -449,6 +477,7 @@ class ShardExecutor:
                 self._cancel_watch(call.client, call.number)
         elif self.parts.replies.recovered:
             self.parts.replies.on_new_call(call)
+        return True
 
     def _on_duplicate(self, call: ActorCall) -> None:
         """Answer a resent call, unless its turn will. A link may have lost items of a stream."""

@@ -15,6 +15,7 @@ from tests.mutants.fingerprints import FINGERPRINTS
 from tests.mutants.journal_safety import JOURNAL_SAFETY
 from tests.mutants.lookups import LOOKUPS
 from tests.mutants.months import MONTHS
+from tests.mutants.overload import OVERLOAD
 from tests.mutants.plain_python import PLAIN_PYTHON
 from tests.mutants.raft import VOTERS
 from tests.mutants.recovery import RECOVERY
@@ -290,6 +291,7 @@ FAULTS = (
     *RETENTION,
     *MONTHS,
     *LOOKUPS,
+    *OVERLOAD,
     *PLAIN_PYTHON,
     *ADDRESSES,
     *STEPS,

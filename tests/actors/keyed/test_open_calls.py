@@ -1,10 +1,14 @@
 """Tests that a shard remembers its unfinished calls across restarts."""
 
+import random
 from types import SimpleNamespace
+
+import pytest
 
 from zray.actors.actor_call import ActorCall
 from zray.actors.keyed.open_calls import OpenCalls
 from zray.actors.methods.mailbox import Callers, Mailbox
+from zray.protocol import version
 
 ACTOR, CALLER = b"a" * 16, b"caller--"
 
@@ -12,11 +16,19 @@ ACTOR, CALLER = b"a" * 16, b"caller--"
 class Rows(dict):
     """The rows of a shard."""
 
-    add = dict.__setitem__
+    writes = 0
+
+    def add(self, row, value):
+        assert row not in self
+        self.writes += 1
+        self[row] = value
 
     def put(self, row, value):
-        assert value is None
         del self[row]
+        if value is None:
+            self.writes += 1
+        else:
+            self.add(row, value)
 
     def scan(self, prefix):
         return [(row[len(prefix) :], each) for row, each in self.items() if row.startswith(prefix)]
@@ -48,6 +60,7 @@ def test_an_unfinished_call_runs_once_however_many_restarts_its_caller_has_misse
         calls.record_holes()
     assert [admits(calls, number) for number in (1, 1, 2)] == [True, False, False]
     calls.finish(CALLER, 1)
+    calls.record_holes()
     assert not rows
 
 
@@ -55,3 +68,35 @@ def test_the_holes_of_an_earlier_run_are_deleted():
     rows = crashed_with_a_hole()
     incarnation(rows, {}, actor=b"b" * 16)
     assert not rows
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_restart_finds_the_holes_of_the_last_checkpoint_in_either_form(seed, monkeypatch):
+    rng, rows, unfinished, last = random.Random(seed), Rows(), set(), 0
+    for in_use in (6, 6, 7, 7, 7):
+        monkeypatch.setattr(version, "in_use", lambda in_use=in_use: in_use)
+        calls = incarnation(rows, {CALLER: last})
+        assert calls.expected == {(CALLER, number) for number in unfinished}
+        assert all(admits(calls, number) for number in sorted(unfinished))
+        for _ in range(500):
+            if rng.random() < 0.6 or not unfinished:
+                unfinished.add(last := last + rng.choice((1, 1, 2, 90)))
+                assert admits(calls, last)
+            else:
+                unfinished.remove(number := rng.choice(sorted(unfinished)))
+                calls.finish(CALLER, number)
+            if rng.random() < 0.1:
+                calls.record_holes()
+        calls.record_holes()
+        assert in_use == 7 or {*rows.values()} == {ACTOR}, "release 0.5 reads no bitmap"
+
+
+def test_a_backlog_takes_few_rows_and_a_later_commit_writes_only_its_own(monkeypatch):
+    monkeypatch.setattr(version, "in_use", lambda: 7)
+    calls = incarnation(rows := Rows(), {})
+    assert all(admits(calls, number) for number in range(1, 10_000))
+    calls.record_holes()
+    assert rows.writes == 40
+    calls.finish(CALLER, 1)
+    calls.record_holes()
+    assert rows.writes == 41

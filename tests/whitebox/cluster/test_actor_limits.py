@@ -155,6 +155,7 @@ def opened(path):
 @pytest.mark.reaches("actors.keyed.activations._ACTIVE_BYTES_MAX", 10_000)
 @pytest.mark.reaches("actors.keyed.fibers._IDLE_MAX", 1)
 @pytest.mark.reaches("actors.recovery.commits._METHODS_MAX", 1)
+@pytest.mark.reaches("actors.keyed.run_queue.READY_MAX", 1)
 @pytest.mark.reaches("actors.keyed.shard_executor._STARTING_MAX", 1)
 @pytest.mark.reaches("actors.keyed.timers._WINDOW", 2)
 @pytest.mark.reaches("actors.keyed.timers._FIRED_PER_RUN", 1)

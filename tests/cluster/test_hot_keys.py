@@ -1,0 +1,97 @@
+"""Tests that the keys of a shard take turns."""
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+import zray
+from tests.waiting import wait_until
+
+
+def get(refs):
+    return zray.get(refs, timeout=60)
+
+
+class Tenant:
+    turns = 0
+    """The turns of the whole shard."""
+
+    def __init__(self, key):
+        self.done = 0
+
+    def hold(self, folder):
+        Path(folder, "entered").touch()
+        while not Path(folder, "gate").exists():
+            time.sleep(0.005)
+
+    def work(self, seconds=0.0):
+        time.sleep(seconds)
+        type(self).turns += 1
+        self.done += 1
+        return type(self).turns
+
+    def count(self):
+        return self.done
+
+    def crash_once(self, folder):
+        if not (mark := Path(folder, "crashed")).exists():
+            mark.touch()
+            os._exit(1)
+
+    def release(self):
+        return "old"
+
+
+class NewTenant(Tenant):
+    def release(self):
+        return "new"
+
+
+@pytest.fixture
+def tenants(node):
+    made = zray.KeyedActors(Tenant, name="tenants", shards=1)
+    yield made
+    made.close()
+
+
+def hold(tenants, folder):
+    """Block the shard, so that the following calls arrive together."""
+    held = tenants["holder"].hold.remote(str(folder))
+    wait_until((folder / "entered").exists)
+    return held
+
+
+def release(folder, refs):
+    zray.wait(refs, timeout=0)  # It sends the calls.
+    (folder / "gate").touch()
+
+
+@pytest.mark.parametrize("hot_keys", [1, 10])
+def test_a_quiet_key_does_not_wait_for_the_backlog_of_hot_ones(tenants, tmp_path, hot_keys):
+    hold(tenants, tmp_path)
+    backlog = [tenants[number % hot_keys].work.remote(0.002) for number in range(500)]
+    quiet = tenants["quiet"].work.remote()
+    release(tmp_path, [quiet])
+    assert get(quiet) < 100
+    turns = get(backlog)[::hot_keys]
+    assert turns == sorted(turns)
+
+
+def test_a_crash_repeats_no_call_of_a_backlog_and_loses_none(tenants, tmp_path):
+    hold(tenants, tmp_path)
+    backlog = [tenants["hot"].work.remote(0.001) for _ in range(600)]
+    quiet = [tenants["quiet"].work.remote(0.001) for _ in range(30)]
+    crash = tenants["quiet"].crash_once.remote(str(tmp_path))
+    release(tmp_path, [crash])
+    get([*backlog, *quiet, crash])
+    assert get([tenants[key].count.remote() for key in ("hot", "quiet")]) == [600, 30]
+
+
+def test_an_upgrade_does_not_overtake_a_backlog(tenants):
+    tenants["hot"].work.remote(0.3)
+    backlog = [tenants["hot"].release.remote() for _ in range(200)]
+    zray.upgrade(tenants, NewTenant)
+    assert get(backlog) == ["old"] * 200
+    assert get(tenants["hot"].release.remote()) == "new"
