@@ -9,6 +9,9 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from itertools import chain, takewhile
+from operator import is_not
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from zray.client.task_context import ExecutionInfo
@@ -198,6 +201,9 @@ class WorkQueue:
         self.items: deque[Item | None] = deque()
         self.lock = threading.RLock()
         self.running: TaskRange | None = None
+        self.indexed: deque[Delivery] = deque()
+        """The deliveries that find_call() has seen, in the order of the queue."""
+        self._calls: dict[tuple[bytes, int], ActorCall] = {}
 
     def ranges(self) -> list[TaskRange]:
         """Return the queued ranges in order, without the running one."""
@@ -293,10 +299,23 @@ class WorkQueue:
         return [call for item in list(self.items) if isinstance(item, list) for call in item]
 
     def find_call(self, client: bytes, number: int) -> ActorCall | None:
-        """Return a queued actor call, or None."""
-        for item in list(self.items):
-            if isinstance(item, list) and item[0].client == client:
-                for call in item:
-                    if call.number == number:
-                        return call
-        return None
+        """Return a queued actor call, or None. It indexes the calls since the last search."""
+        with self.lock:
+            self.trim_index()
+            is_new = partial(is_not, self.indexed[-1] if self.indexed else [])
+            newest_first = chain.from_iterable(map(reversed, [self.items]))
+            for item in reversed(list(takewhile(is_new, newest_first))):  # Atomic, as below.
+                if isinstance(item, list):
+                    self.indexed.append(item)
+                    for call in item:
+                        self._calls.setdefault((call.client, call.number), call)
+            return self._calls.get((client, number))
+
+    def trim_index(self) -> None:
+        """Forget the deliveries that have left, or all if another one has been put in front."""
+        with self.lock:
+            # One call of C code creates and uses the iterator, so no thread dequeues in between.
+            first = next(filter(partial(type.__instancecheck__, list), chain(self.items)), None)
+            while self.indexed and self.indexed[0] is not first:
+                for call in self.indexed.popleft():
+                    self._calls.pop((call.client, call.number), None)

@@ -69,9 +69,12 @@ class RunQueue:
         self.add_local(key, LocalCall(call))
 
     def on_finished(self, key: ActiveKey, turn: Turn) -> None:
-        """Let a key start its next turn."""
         turn.is_finished, key.turn, self._fibers.turn = True, None, None
         del self.turns[turn]
+        self.release(key)
+
+    def release(self, key: ActiveKey) -> None:
+        """Let a key start its next turn, or free what only its calls have needed."""
         mailbox = key.mailbox
         with self._instance.lock:
             mailbox.default.running.clear()

@@ -43,7 +43,7 @@ from ..methods.dispatcher import Dispatcher
 from ..methods.event_loop import EventLoop
 from ..methods.executor import CallQueue, NotQuiescentError, RunningCall
 from ..methods.instance import Instance
-from ..methods.mailbox import Mailbox, Reason, Skip
+from ..methods.mailbox import CallId, Mailbox, Reason, Skip
 from ..recovery import rng_state
 from ..recovery.attempts import call_id_of
 from ..recovery.commit_watchdog import CommitWatchdog
@@ -131,7 +131,9 @@ class ShardExecutor:
         self.pauses = Pauses(
             context, instance, store, hub, queue, calls, activations, suspects, self._change_code
         )
-        self._watches: dict[bytes, list[ActorCall]] = {}
+        self._watches: dict[bytes, dict[CallId, ActorCall]] = {}
+        self._watched: dict[CallId, bytes] = {}
+        """The key of each watch."""
         self._postponed_at = 0
         self._overrun_s: float | None = None
         """The time by which the last slice has overrun, if it has scheduled the next one."""
@@ -228,9 +230,8 @@ class ShardExecutor:
         return local + [turn.call for turn in self.queue.turns]
 
     def cancel_watches_of(self, gone: Set[bytes]) -> None:
-        for call in [call for calls in self._watches.values() for call in calls]:
-            if call.client in gone:
-                self._cancel_watch(call.client, call.number)
+        for client, number in [each for each in self._watched if each[0] in gone]:
+            self._cancel_watch(client, number)
 
     def forget(self, gone: Set[bytes]) -> None:
         """Drop the numbers and holes of callers that will never send a call again."""
@@ -284,7 +285,7 @@ class ShardExecutor:
         return [self._report(each) for each in turns if each and each.call is not call]
 
     def mailbox_of(self, instance: Instance, client: bytes, number: int, /) -> Mailbox:
-        if self._watches:
+        if (client, number) in self._watched:
             self.hub.soon(partial(self._cancel_watch, client, number))
         key = self.open_calls.unfinished.get((client, number))
         return instance.mailbox if key is None else key.mailbox
@@ -443,7 +444,7 @@ class ShardExecutor:
             return False
         key = None if packed is None or name == WATCH_KEY else self.activations.find(packed)
         with instance.lock:
-            instance.mailbox.inbox.popleft()
+            instance.mailbox.pop()
             is_new = self.open_calls.admit(call, key)
             # A repeat must not wait for its key, which may now be waiting for the caller.
             may_repeat = is_new and target.idempotency_key and key and key.is_busy
@@ -469,12 +470,11 @@ class ShardExecutor:
         elif packed is None:
             self.run_unkeyed(call)
         elif key is None:
-            self._watches.setdefault(packed, []).append(call)
-            if (
-                call.is_cancelled
-                or (call.client, call.number) in self.dispatcher.callers.early_cancels
-            ):
-                self._cancel_watch(call.client, call.number)
+            identity = call.client, call.number
+            self._watches.setdefault(packed, {})[identity] = call
+            self._watched[identity] = packed
+            if call.is_cancelled or identity in self.dispatcher.callers.early_cancels:
+                self._cancel_watch(*identity)
         elif self.parts.replies.recovered:
             self.parts.replies.on_new_call(call)
         return True
@@ -529,7 +529,7 @@ class ShardExecutor:
         elif taken is not None:
             self.dispatcher.answer_skip(taken)
             self.open_calls.finish(taken.call.client, taken.call.number)
-            self.queue.make_ready(key)
+            self.queue.release(key)
         elif (timer := mailbox.timer) is not None:
             mailbox.timer = None
             self.hub.at(timer.due_at, partial(self._on_batch_due, key, timer.first))
@@ -568,21 +568,20 @@ class ShardExecutor:
 
     def notify_watches(self, packed: bytes, reason: Any, message: str) -> None:
         result = pickle.dumps(ActorEnd(self.instance.actor.hex(), reason, message), 5)
-        for call in self._watches.pop(packed, ()):
-            self.open_calls.finish(call.client, call.number)
-            self.commits.add([(call.client, call.number, result, False)])
+        for client, number in self._watches.pop(packed, ()):
+            del self._watched[client, number]
+            self.open_calls.finish(client, number)
+            self.commits.add([(client, number, result, False)])
 
     def _cancel_watch(self, client: bytes, number: int) -> None:
-        for packed, calls in self._watches.items():
-            for call in calls:
-                if (call.client, call.number) == (client, number):
-                    calls.remove(call)
-                    if not calls:
-                        del self._watches[packed]
-                    self.dispatcher.answer_skip(Skip(call, Reason.CANCELLED))
-                    self.open_calls.finish(client, number)
-                    self.queue.run_soon()
-                    return
+        if (packed := self._watched.pop((client, number), None)) is None:
+            return
+        call = self._watches[packed].pop((client, number))
+        if not self._watches[packed]:
+            del self._watches[packed]
+        self.dispatcher.answer_skip(Skip(call, Reason.CANCELLED))
+        self.open_calls.finish(client, number)
+        self.queue.run_soon()
 
     # -- Calls without a key ---------------------------------------------------------------------
 

@@ -54,6 +54,7 @@ class Dispatcher:
         self.calls, self._incarnations, self.on_stopped = calls, incarnations, on_stopped
         self.context = context = calls.context
         self._items, self._started_calls = context.queue.items, context.started_calls
+        self._indexed = context.queue.indexed
         self._transport = context.runtime.connection.transport
         self._reply_cache = context.outbound.reply_cache
         connection = context.runtime.connection
@@ -111,6 +112,8 @@ class Dispatcher:
 
     def dispatch(self, instance: Instance, span: CoalescedSpan | None = None) -> None:
         """Start the calls that can start. `span` is the calling thread's span, if it has one."""
+        if self._indexed:
+            self.context.queue.trim_index()
         if instance.runner is None:
             if self._transport.unsent_bytes:
                 self.slow_callers.update()

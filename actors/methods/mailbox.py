@@ -235,7 +235,7 @@ class Mailbox:
     __slots__ = (
         *("_admitted", "_batch_len", "_callers", "_due_len", "_late", "default", "groups", "inbox"),
         *("is_closed", "is_draining", "is_repeat", "is_serial", "last_numbers", "policy_of"),
-        *("barrier", "barrier_method", "behind", "parked", "_parks_inbox", "timer"),
+        *("barrier", "barrier_method", "behind", "parked", "_parks_inbox", "timer", "_unadmitted"),
     )
 
     def __init__(self, callers: Callers, limits: Mapping[str, int], *, is_serial: bool) -> None:
@@ -256,6 +256,8 @@ class Mailbox:
         self._late: dict[bytes, LateCalls] = {}
         self._admitted: dict[CallId, ActorCall] = {}
         """An index of a concurrent actor's admitted calls. A member maps to its batch."""
+        self._unadmitted: dict[CallId, ActorCall] | None = None
+        """An index of the other waiting calls. It exists from a search until they have all left."""
         self._batch_len = 0
         """The number of calls at the front of the inbox that wait for their batch to fill."""
         self._due_len = 0
@@ -270,6 +272,8 @@ class Mailbox:
     # -- Events ----------------------------------------------------------------------------------
 
     def put(self, calls: Delivery) -> None:
+        if self._unadmitted is not None:
+            _add_to_index(self._unadmitted, calls)
         if self.barrier is not None:
             self._put_behind(self.barrier, calls)
         elif self._parks_inbox and calls[0].client in self.behind and not self.is_closed:
@@ -323,7 +327,7 @@ class Mailbox:
                 if batch := self._admit_batch(policy, now):
                     self._enqueue(target, batch)
                     continue
-            call = self.inbox.popleft()
+            call = self.pop()
             if not self.admit(call):
                 return Skip(call, Reason.DUPLICATE)
             may_skip = call.is_cancelled or call.deadline or call.stamp or callers.early_cancels
@@ -338,6 +342,14 @@ class Mailbox:
                 target.started_at = now
                 return call
             self._enqueue(target, call)
+
+    def pop(self) -> ActorCall:
+        """Remove the first call of the inbox."""
+        call = self.inbox.popleft()
+        if (index := self._unadmitted) is not None:
+            index.pop((call.client, call.number), None)
+            self._unadmitted = index or None
+        return call
 
     def _group_of(self, policy: MethodPolicy | None) -> Group:
         return self.groups[policy.group if policy else ""]
@@ -369,7 +381,7 @@ class Mailbox:
         running.clear()
         if self.behind is not callers.behind:
             self.park(in_inbox=True)
-        if inbox and self.policy_of is None and callers.hold is None:
+        if inbox and self.policy_of is None and callers.hold is None and self._unadmitted is None:
             call = inbox[0]
             client, number = call.client, call.number
             is_plain = call.oldest is None and not (
@@ -424,7 +436,7 @@ class Mailbox:
     def close(self) -> None:
         """Drop the waiting calls and all later ones. The node notifies their callers."""
         self.is_closed, self.timer = True, None
-        self.barrier = None
+        self.barrier = self._unadmitted = None
         self.inbox = deque()  # A journal may be reading the old one.
         self.parked = []
         self._batch_len = self._due_len = 0
@@ -476,10 +488,11 @@ class Mailbox:
     def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
         if (call := self._find_admitted(client, number)) is not None:
             return None if self._is_running(call) else _member(call, client, number)
-        for call in chain(self.unadmitted(), self.parked):
-            if call.number == number and call.client == client:
-                return call if self.is_new(call) else None
-        return None
+        if (index := self._unadmitted) is None:
+            _add_to_index(index := {}, chain(self.unadmitted(), self.parked))
+            self._unadmitted = index or None
+        call = index.get((client, number))
+        return call if call is not None and self.is_new(call) else None
 
     def find_running(self, client: bytes, number: int) -> ActorCall | None:
         call = self._find_admitted(client, number)
@@ -505,6 +518,8 @@ class Mailbox:
             for call in (*group.waiting, *group.parked, *group.running):
                 admitted.update({(each.client, each.number): call for each in members_of(call)})
         assert self._admitted.items() <= admitted.items(), "the index has a finished call"
+        unadmitted = {*self.unadmitted(), *self.parked}
+        assert unadmitted.issuperset((self._unadmitted or {}).values()), "an indexed call has left"
         assert not self.is_serial or self.admitted_count <= 1, "a serial actor has admitted ahead"
         assert not (self._batch_len and self._due_len)
         assert self._batch_len + self._due_len <= len(self.inbox)
@@ -682,7 +697,7 @@ class Mailbox:
         if inbox[0].returns == BATCHED:  # An earlier incarnation has started it.
             for each in members_of(inbox[0]):
                 self.admit(each)
-            return inbox.popleft()
+            return self.pop()
         if policy is None or not policy.batch_size:
             self._due_len = self._batch_len = 0
             return None
@@ -691,7 +706,7 @@ class Mailbox:
             if is_repeat and (self._reason_to_skip(call, now) or is_repeat(call, keys)):
                 break
             self.admit(call)
-            members.append(inbox.popleft())
+            members.append(self.pop())
         self._due_len -= len(members) or 1
         if not members:
             return None
@@ -699,6 +714,11 @@ class Mailbox:
         if not self.is_serial:
             self._admitted.update({(each.client, each.number): batch for each in members})
         return batch
+
+
+def _add_to_index(index: dict[CallId, ActorCall], calls: Iterable[ActorCall]) -> None:
+    for call in calls:
+        index.setdefault((call.client, call.number), call)  # A duplicate follows its original.
 
 
 def _partition(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import random
 from collections import deque
 from functools import partial
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -202,6 +204,41 @@ def test_a_waiting_call_is_found_by_its_caller_and_number(queue):
     assert queue.find_call(CALLER, 7) is mine
     assert queue.find_call(OTHER, 7) is theirs
     assert queue.find_call(OTHER, 6) is None
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_index_of_calls_agrees_with_a_scan(queue, seed):
+    rng, numbers = random.Random(seed), count(1)
+    for _ in range(2000):
+        delivery = [call(next(numbers)) for _ in range(rng.randint(1, 3))]
+        if (draw := rng.random()) < 0.45:
+            queue.items.append(rng.choice((delivery, delivery, None, task_range())))
+        elif draw < 0.5:
+            queue.items.appendleft(rng.choice((delivery, None)))
+        elif queue.items:
+            queue.items.popleft()
+        if rng.random() < 0.3:
+            queued = {each.number: each for each in queue.calls()}
+            for number in range(delivery[0].number - 100, delivery[-1].number + 1):
+                assert queue.find_call(CALLER, number) is queued.get(number)
+    queue.items.clear()
+    queue.trim_index()
+    assert not queue.indexed
+    assert not queue._calls
+
+
+def test_a_search_reads_only_the_deliveries_since_the_last_one(queue):
+    reads = []
+
+    class Counted(list):
+        def __iter__(self):
+            reads.append(None)
+            return super().__iter__()
+
+    for number in range(1, 501):
+        queue.items.append(Counted([call(number)]))
+        assert queue.find_call(CALLER, number) is not None
+    assert len(reads) == 500
 
 
 def test_the_first_task_of_a_lessee_is_not_returned_even_if_unstarted(queue: WorkQueue) -> None:

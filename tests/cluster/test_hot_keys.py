@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import zray
+from zray.state import ask
 from tests.waiting import wait_until
 
 
@@ -95,3 +96,12 @@ def test_an_upgrade_does_not_overtake_a_backlog(tenants):
     zray.upgrade(tenants, NewTenant)
     assert get(backlog) == ["old"] * 200
     assert get(tenants["hot"].release.remote()) == "new"
+
+
+def test_a_key_whose_only_call_has_expired_leaves_memory(tenants, tmp_path):
+    held = hold(tenants, tmp_path)
+    expired = [tenants[key].work.options(timeout=0.05).remote() for key in range(50)]
+    zray.wait(expired, num_returns=len(expired), timeout=60)
+    release(tmp_path, [held])
+    get(tenants["holder"].count.remote())
+    wait_until(lambda: [row["active_keys"] for row in ask("shards")["rows"]] == [1])

@@ -26,4 +26,11 @@ OVERLOAD = (
         "pass",
         "tests/actors/keyed/test_open_calls.py",
     ),
+    Fault(
+        "overload: each cancellation indexes the whole inbox",
+        "actors/methods/mailbox.py",
+        "if (index := self._unadmitted) is None:",
+        "if True:",
+        "tests/actors/methods/test_mailbox.py::test_a_cancellation_scans_no_queue",
+    ),
 )

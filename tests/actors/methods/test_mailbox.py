@@ -1,5 +1,7 @@
 """Tests what the mailboxes of a worker remember. tests/property has the model of one mailbox."""
 
+import sys
+
 import pytest
 
 from zray.actors.actor_call import ActorCall, Stamp
@@ -63,3 +65,47 @@ def test_a_pinned_call_runs_next_although_its_caller_has_fallen_behind():
     mailbox.put(calls)
     calls[0].is_pinned, callers.behind = True, frozenset([SLOW])
     assert [mailbox.advance(0.0) for _ in calls] == [calls[0], calls[2], None]
+
+
+def lines_to_cancel(count, place):
+    """Return the executed lines for each call, if each is cancelled behind a backlog."""
+    callers, lines = Callers(b"node", {}), [0]
+    mailbox = Mailbox(callers, {"": 1}, is_serial=place in ("inbox", "parked"))
+    mailbox.barrier_method = "upgrade"
+    method = "upgrade" if place == "barrier" else "m"
+    mailbox.put([ActorCall(FAST, 0, ACTOR, 1, method, 1, b"")])
+    callers.behind = frozenset([SLOW] if place == "parked" else [])
+    assert mailbox.take(mailbox.default, 0.0) is not None
+
+    def trace(_frame, event, _argument):
+        lines[0] += event == "line"
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        for number in range(1, count + 1):
+            mailbox.put([call := ActorCall(SLOW, 0, ACTOR, number, "m", 1, b"", since=0.0)])
+            assert mailbox.take(mailbox.default, 0.0) is None
+            assert mailbox.cancel(SLOW, number) is call
+    finally:
+        sys.settrace(previous)
+    return lines[0] / count
+
+
+@pytest.mark.parametrize("place", ["inbox", "parked", "group", "barrier"])
+def test_a_cancellation_scans_no_queue(place):
+    assert lines_to_cancel(1000, place) < 1.1 * lines_to_cancel(100, place)
+
+
+def test_the_index_keeps_no_call_that_has_left():
+    mailbox = Mailbox(Callers(b"node", {}), {"": 1}, is_serial=True)
+    calls = [ActorCall(FAST, 0, ACTOR, number, "m", 1, b"") for number in (1, 2, 3)]
+    mailbox.put(calls[:2])
+    assert mailbox.find_waiting(FAST, 1) is calls[0]
+    mailbox.put(calls[2:])
+    for call in calls:
+        assert mailbox.find_waiting(FAST, call.number) is call
+        assert mailbox.advance(0.0) is call
+        mailbox.check()
+    assert mailbox._unadmitted is None

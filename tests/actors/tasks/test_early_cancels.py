@@ -21,6 +21,7 @@ def busy_host(told: list[tuple[int, int]]) -> Any:
     """Return a worker without processes or sockets, whose main thread is busy."""
     host: Any = WorkerLoop.__new__(WorkerLoop)
     host.queue, host.classes = WorkQueue(), {}
+    host.actors = SimpleNamespace(instances={})
     callers = Callers(NODE, {})
     host._early_cancels, host._expected_tasks = callers.early_cancels, []
     host.interrupts = SimpleNamespace(running=None, request=lambda _client, _number: None)
