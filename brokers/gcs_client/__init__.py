@@ -15,6 +15,7 @@ Files (P = pure state machine, S = does I/O):
     leadership_transfer.py  P  hands over the leadership and the vote before the node stops
     successor.py            P  registers this node's failover successor with the GCS
     watches.py              P  follows key ranges without missing a change
+    topic_index.py          P  the subscriptions by topic, with the changes that publishers need
     topic_replica.py        P  this node's replica of the subscriptions of topics
     acl.py                  S  keeps the authorized keys in sync with their row in the GCS
     connection.py           S  drives the session from the node's loop and routes it to the leader

@@ -11,8 +11,10 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from zray.protocol.ids import ActorId, ProcessId
-from zray.protocol.messages import TOPICS_NAMESPACE
+from zray.protocol.messages import TOPICS_NAMESPACE, SubscriptionChanges
 from zray.protocol.specs import ActorSpec, encode_handle
+
+from .topic_index import TopicIndex
 
 if TYPE_CHECKING:
     from ..node import Node
@@ -26,9 +28,6 @@ alive."""
 
 FoundActor = tuple[ActorId, Mapping[str, Any]]
 """An actor, and the stored map of its HandleSpec."""
-
-SubscriptionRows = list[tuple[bytes, bytes | None]]
-"""The key of each subscription, and its value unless the reader knows it."""
 
 
 class SharedTables(Protocol):
@@ -73,8 +72,8 @@ class SharedTables(Protocol):
         """Run one key-value request. Return its result."""
         ...
 
-    async def read_subscriptions(self, prefix: bytes, known: list[bytes]) -> SubscriptionRows:
-        """List a topic's subscriptions, if possible without a message to another node."""
+    async def read_subscriptions(self, topic: bytes, after: int) -> SubscriptionChanges:
+        """Return a topic's changes after a revision, if possible without asking another node."""
         ...
 
     async def await_topic_replicas(self) -> None:
@@ -108,27 +107,14 @@ async def find_owned_actor(
     return None
 
 
-async def read_subscriptions(
-    tables: SharedTables, prefix: bytes, known: list[bytes]
-) -> SubscriptionRows:
-    """List a topic's subscriptions from the key-value table itself."""
-    values: dict[bytes, bytes | None] = dict.fromkeys(known)
-    while True:  # A missing row may have been replaced by one that the list lacks.
-        keys = await tables.kv("keys", [TOPICS_NAMESPACE, prefix])
-        for key in keys:
-            if key not in values:
-                if (value := await tables.kv("get", [TOPICS_NAMESPACE, key])) is None:
-                    break
-                values[key] = value
-        else:
-            return [(key, values[key]) for key in keys]
-
-
 class StandaloneTables:
     """The shared tables of a node that is not in a cluster."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        self._topics = TopicIndex()
+        self._has_topics = False
+        """Whether that index equals the table. The first read loads it."""
 
     async def register_actor(
         self, actor: ActorId, class_id: bytes, job: str, spec: ActorSpec
@@ -162,10 +148,24 @@ class StandaloneTables:
         return self._node.local_tables.actor_names(namespace)
 
     async def kv(self, op: str, arguments: list[Any]) -> Any:
-        return self._node.local_tables.kv(op, arguments)
+        kv = self._node.local_tables.kv
+        is_change = op in ("put", "delete") and arguments[:1] == [TOPICS_NAMESPACE]
+        if not (is_change and self._has_topics):
+            return kv(op, arguments)
+        self._has_topics = False  # A write that fails may have taken effect.
+        result = kv(op, arguments)
+        self._topics.apply(arguments[1], kv("get", arguments[:2]))
+        self._has_topics = True
+        return result
 
-    async def read_subscriptions(self, prefix: bytes, known: list[bytes]) -> SubscriptionRows:
-        return await read_subscriptions(self, prefix, known)
+    async def read_subscriptions(self, topic: bytes, after: int) -> SubscriptionChanges:
+        if not self._has_topics:
+            kv = self._node.local_tables.kv
+            self._topics.clear()
+            for key in kv("keys", [TOPICS_NAMESPACE, b""]):
+                self._topics.apply(key, kv("get", [TOPICS_NAMESPACE, key]))
+            self._has_topics = True
+        return self._topics.changes(topic, after)
 
     async def await_topic_replicas(self) -> None:
         """Do nothing: a standalone node has no replica."""

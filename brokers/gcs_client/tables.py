@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from zray import errors
 from zray.protocol.codec import name_of
 from zray.protocol.ids import ActorId, NodeId, ProcessId
+from zray.protocol.messages import TOPICS_NAMESPACE, SubscriptionChanges
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec, encode_handle
@@ -35,13 +36,7 @@ from ..lineage.local_tables import STATES
 from ..processes.futures import Future
 from ..processes.jobs import JOB_VARIABLE
 from .session import REQUEST_TIMEOUT_S, GcsSession
-from .shared_tables import (
-    AddRef,
-    FoundActor,
-    SubscriptionRows,
-    find_owned_actor,
-    read_subscriptions,
-)
+from .shared_tables import AddRef, FoundActor, find_owned_actor
 
 if TYPE_CHECKING:
     from ..actor_manager.manager import Actor
@@ -290,12 +285,22 @@ class GcsTables:
             return await self._list(command)
         return await self.request(command)
 
-    async def read_subscriptions(self, prefix: bytes, known: list[bytes]) -> SubscriptionRows:
+    async def read_subscriptions(self, topic: bytes, after: int) -> SubscriptionChanges:
         replica = self._session.topic_replica
-        if not replica.begin_read(self._node.loop.now):
-            return await read_subscriptions(self, prefix, known)
-        cached = set(known)
-        return [(key, None if key in cached else replica.rows[key]) for key in replica.keys(prefix)]
+        if replica.begin_read(self._node.loop.now):
+            return replica.index.changes(topic, after)
+        # The GCS is ahead of the replica, so the reader's next changes may overlap with these rows.
+        revision = replica.index.revision
+        values: dict[bytes, bytes] = {}
+        while True:  # A missing row may have been replaced by one that the list lacks.
+            keys = await self.kv("keys", [TOPICS_NAMESPACE, topic])
+            for key in keys:
+                value = values.get(key) or replica.index.get(key)
+                if (value := value or await self.kv("get", [TOPICS_NAMESPACE, key])) is None:
+                    break
+                values[key] = value
+            else:
+                return SubscriptionChanges(revision, True, [(key, values[key]) for key in keys])
 
     async def await_topic_replicas(self) -> None:
         passed: Future[None] = Future()

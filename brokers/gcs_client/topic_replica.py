@@ -6,7 +6,6 @@ describes the protocol. Its messages are soft state, so this side repeats them.
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -16,6 +15,7 @@ from zray.protocol.limits import TOPIC_READ_LEASE_S
 from ..gcs import commands as gcs_commands
 from ..gcs.commands import Command
 from ..gcs.read_leases import TOPIC_ROWS
+from .topic_index import TopicIndex
 from .watches import RangeUpdate, WatchedRanges
 
 IDLE_S = 600.0
@@ -45,8 +45,7 @@ class TopicReplica:
     ) -> None:
         self._ranges, self._send_soft = ranges, send_soft
         self._now = self._repeat_at = now
-        self.rows: dict[bytes, bytes] = {}
-        self._sorted_keys: list[bytes] = []
+        self.index = TopicIndex()
         self._read_at: float | None = None
         """The time of the last read, or None if the replica is not running."""
         self._valid_until = 0.0
@@ -62,24 +61,11 @@ class TopicReplica:
         self._read_at = now
         return now < self._valid_until
 
-    def keys(self, prefix: bytes) -> list[bytes]:
-        keys = self._sorted_keys
-        start = end = bisect_left(keys, prefix)
-        while end < len(keys) and keys[end].startswith(prefix):
-            end += 1
-        return keys[start:end]
-
     def _on_update(self, update: RangeUpdate) -> None:
         if update.reset:
-            self.rows, self._sorted_keys = {}, []
+            self.index.clear()
         for change in update.changes:
-            key = change.key.removeprefix(TOPIC_ROWS)
-            if change.value is not None:
-                if key not in self.rows:
-                    insort(self._sorted_keys, key)
-                self.rows[key] = change.value
-            elif self.rows.pop(key, None) is not None:
-                del self._sorted_keys[bisect_left(self._sorted_keys, key)]
+            self.index.apply(change.key.removeprefix(TOPIC_ROWS), change.value)
         self._request_lease()  # A barrier may be waiting for this acknowledgement.
 
     # -- the lease -------------------------------------------------------------------------------
@@ -118,7 +104,8 @@ class TopicReplica:
             return
         self._repeat_at = now + _REPEAT_S
         if self._read_at is not None and now - self._read_at > IDLE_S:
-            self._read_at, self.rows, self._sorted_keys = None, {}, []
+            self._read_at = None
+            self.index.clear()
             self.drop_lease()
             self._ranges.remove("kv", TOPIC_ROWS)
             self._send_soft(gcs_commands.Unwatch("kv", TOPIC_ROWS))

@@ -628,7 +628,16 @@ def _kv(node: Node, process: Process, rpc: messages.Kv) -> None:
 
 @_handles(messages.ReadSubscriptions)
 def _read_subscriptions(node: Node, process: Process, rpc: messages.ReadSubscriptions) -> None:
-    _reply_with(node, process, node.shared_tables.read_subscriptions(rpc.prefix, rpc.known))
+    async def read() -> list[tuple[bytes, bytes | None]]:
+        snapshot, known = await node.shared_tables.read_subscriptions(rpc.prefix, 0), set(rpc.known)
+        return [(key, None if key in known else value) for key, value in snapshot.rows]
+
+    _reply_with(node, process, read())
+
+
+@_handles(messages.ReadSubscriptionChanges)
+def _read_changes(node: Node, process: Process, rpc: messages.ReadSubscriptionChanges) -> None:
+    _reply_with(node, process, node.shared_tables.read_subscriptions(rpc.topic, rpc.after))
 
 
 @_handles(messages.AwaitTopicReplicas)

@@ -9,6 +9,7 @@ from tests.mutants.commits import COMMITS
 from tests.mutants.driver_links import DRIVER_LINKS
 from tests.mutants.durable import DURABLE
 from tests.mutants.failover import HOMES
+from tests.mutants.fairness import FAIRNESS
 from tests.mutants.fast_paths import SHORT_WAYS
 from tests.mutants.fault import Fault
 from tests.mutants.fingerprints import FINGERPRINTS
@@ -290,6 +291,7 @@ FAULTS = (
     *RETENTION,
     *MONTHS,
     *LOOKUPS,
+    *FAIRNESS,
     *PLAIN_PYTHON,
     *ADDRESSES,
     *STEPS,

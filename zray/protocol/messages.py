@@ -7,7 +7,7 @@ zray/session/session.py, and a worker's in actors/worker_loop.py.
 
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 from msgspec import Meta, Raw
 
@@ -1122,6 +1122,29 @@ class Kv(Request, tag=56):
 
 TOPICS_NAMESPACE = "zray-topics"
 """The namespace of the key-value table that has the subscriptions of topics."""
+TOPIC_DIGEST_BYTES = 12
+"""The start of a key in that namespace, which names the topic."""
+
+
+class SubscriptionChanges(NamedTuple):
+    """The reply to READ_SUBSCRIPTION_CHANGES."""
+
+    revision: int
+    is_snapshot: bool
+    """Whether these are all rows of the topic."""
+    rows: Sequence[tuple[bytes, bytes | None]]
+    """The key and the value of each row. A deleted row has no value."""
+
+
+class ReadSubscriptionChanges(Request, tag=177):
+    """Requests the subscriptions of a topic that have changed after a revision of this node.
+
+    It replaces READ_SUBSCRIPTIONS.
+    """
+
+    since = 7
+    topic: bytes
+    after: Count
 
 
 class ReadSubscriptions(Request, tag=120):

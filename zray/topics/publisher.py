@@ -91,7 +91,7 @@ class Publisher(Library):
         self._runtime, self.poller = runtime, Poller(runtime)
         self._topics: dict[TopicId, Subscriptions] = {}
         self._lock = threading.RLock()
-        """Guards the backlogs and the head of the queue. Its holder never waits for the GCS."""
+        """Guards the rows, backlogs and head of the queue. Its holder never waits for the GCS."""
         self._queue: deque[_Queued] = deque()
         self._bytes_in = self._bytes_out = 0
         self._renewing = threading.Lock()
@@ -114,7 +114,9 @@ class Publisher(Library):
 
     def subscriptions(self, topic: TopicId) -> Subscriptions:
         known = self._topics.get(topic)
-        return known or self._topics.setdefault(topic, Subscriptions(self._runtime, *topic))
+        return known or self._topics.setdefault(
+            topic, Subscriptions(self._runtime, self._lock, *topic)
+        )
 
     # -- Publishing ------------------------------------------------------------------------------
 
@@ -248,7 +250,7 @@ class Publisher(Library):
         journal cannot replay it.
         """
         if may_renew and time.monotonic() >= topic.valid_until:
-            topic.renew()
+            topic.renew(encoded_key(key))
         self.poller.poll()
         admitted = []
         with self._lock:
@@ -348,7 +350,7 @@ class Publisher(Library):
                 self._settle(topic, subscription)
                 self._send_held(topic, subscription)
                 if not (subscription.backlog or subscription.held_count):
-                    del self._unsettled[subscription]
+                    self._unsettled.pop(subscription, None)
             if self._unsettled:
                 self._set_alarm(_SETTLE_S)
         finally:
@@ -467,15 +469,14 @@ class Publisher(Library):
 
     def _renew_for_queue(self) -> None:
         with self._lock:
-            topic = self._queue[0].topic if self._queue else None
-        if topic is not None:
-            topic.renew()
+            first = self._queue[0] if self._queue else None
+        if first is not None:
+            first.topic.renew(encoded_key(first.key))
             self._send_queued()
 
     def _renew_stale(self) -> None:
         for topic in self._stale.copy():
-            topic.renew()
-            topic.find_absent()
+            topic.find_absent(topic.renew())
             self._stale.pop(topic, None)
             self._runtime.connection.wakeup.set()  # The program's loop offers its message again.
 
@@ -530,9 +531,13 @@ class Publisher(Library):
             for each in [each for each, of in self._unsettled.items() if of is topic]:
                 self._settle(topic, each)
                 self._send_held_soon(topic, each)
-                if topic.by_key.get(each.key) is each:
-                    count += len(each.backlog) + each.held_count
-        return count
+                if not (each.backlog or each.held_count):
+                    self._unsettled.pop(each, None)
+            return count + sum(len(each.backlog) + each.held_count for each in self._busy(topic))
+
+    def _busy(self, topic: Subscriptions) -> list[Subscription]:
+        """Return the current subscriptions of a topic that may have a backlog."""
+        return [each for each in self._unsettled.copy() if topic.by_key.get(each.key) is each]
 
     def flush(self, topic: Subscriptions, timeout_s: float | None) -> bool:
         """Wait until a topic's messages have been answered. Return whether they have."""
@@ -545,7 +550,7 @@ class Publisher(Library):
             self._start_renewing()
             if self._queue:  # Sending the queue wakes no waiter.
                 receiver.wait_until(lambda: not self._queue, min(_STEP_S, left_s or _STEP_S))
-            elif any(each.held_count for each in topic.by_key.values()):
+            elif any(each.held_count for each in self._busy(topic)):
                 receiver.wait_until(bool, min(_STEP_S, left_s or _STEP_S))
             else:
                 deliveries = self._oldest_and_newest(topic)
@@ -555,7 +560,7 @@ class Publisher(Library):
 
     def _oldest_and_newest(self, topic: Subscriptions) -> list[tuple[Subscription, int]]:
         with self._lock:
-            backlogged = [each for each in topic.by_key.values() if each.backlog]
+            backlogged = [each for each in self._busy(topic) if each.backlog]
             return [(each, each.backlog[end].number) for each in backlogged for end in (0, -1)]
 
     # -- The Library protocol --------------------------------------------------------------------

@@ -1,23 +1,26 @@
 """The subscriptions of topics: their rows in the GCS, and a process's cache of them.
 
 A row's key consists of digests of the topic, the method, the prefix and the row's value. A cached
-row therefore never changes, and renewing a lease only lists the keys. The first process that sees
-that a subscriber has ended deletes its rows. The rows for the keys of KeyedActors are written by
-their shards (key_subscriptions.py). A row names an address, so it outlives the id of its actor.
+row therefore never changes, and renewing a lease reads only the rows that were added or deleted
+(brokers/gcs_client/topic_index.py). The first process that sees that a subscriber has ended deletes
+its rows. The rows for the keys of KeyedActors are written by their shards (key_subscriptions.py).
+A row names an address, so it outlives the id of its actor.
 """
 
 from __future__ import annotations
 
 import hashlib
 import random
+import threading
 import time
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable
+from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.actor.handle import ActorMethod, _restore_weak_method
 from zray.client.kv_table import Table
-from zray.protocol import messages
+from zray.protocol import messages, version
 from zray.protocol.method_names import PINNED, STAMP, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import BRIDGES_NAMESPACE
@@ -31,7 +34,7 @@ if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
 
 _TABLE = messages.TOPICS_NAMESPACE
-_DIGEST_BYTES = 12
+_DIGEST_BYTES = messages.TOPIC_DIGEST_BYTES
 METHOD_STEM_BYTES = 2 * _DIGEST_BYTES
 """The start of a row's key that names its topic and its method."""
 _LEASE_S, _CLUSTER_LEASE_S = 0.005, 0.02
@@ -39,6 +42,7 @@ _LEASE_S, _CLUSTER_LEASE_S = 0.005, 0.02
 _CLOCK_DRIFT = 1.05
 _LOOKUP_INTERVAL_S = 1.0
 _SAMPLE_LEN = 4
+_NO_ROWS: dict[bytes, Subscription] = {}
 
 
 class Row(NamedTuple):
@@ -137,17 +141,28 @@ def _lease_s(runtime: CoreWorker) -> float:
 
 
 class Subscriptions:
-    """The subscriptions of one topic, as one session has cached them."""
+    """The subscriptions of one topic, as one session has cached them.
 
-    def __init__(self, runtime: CoreWorker, name: str, namespace: str) -> None:
+    Args:
+        lock: guards the cache. The caller of matching() holds it, and that of renew() does not.
+    """
+
+    def __init__(
+        self, runtime: CoreWorker, lock: threading.RLock, name: str, namespace: str
+    ) -> None:
         self.name, self.namespace = name, namespace
         self.valid_until = 0.0
         """The end of the lease. A message of an earlier time may use the cached rows."""
-        self.by_key: dict[bytes, Subscription] = {}
+        self.by_key: OrderedDict[bytes, Subscription] = OrderedDict()
+        """The subscriptions, in the order in which renew() checks whether they have ended."""
         self.removed: deque[Subscription] = deque()
         """The subscriptions that were removed or replaced while values were held for them."""
-        self._by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
-        """The subscriptions by the length of their prefix, and by that prefix."""
+        self._by_prefix: dict[int, dict[bytes, dict[bytes, Subscription]]] = {}
+        """The subscriptions by the length of their prefix, ascending, then by prefix and by key."""
+        self._suspects: dict[bytes, Subscription] = {}
+        """The ended or absent subscribers that have matched a message since the last renewal."""
+        self._revision = 0
+        self._lock = lock
         self._runtime, self._table = runtime, Table(runtime, _TABLE)
         self._topic = digest(namespace, name)
 
@@ -159,37 +174,91 @@ class Subscriptions:
         """
         matches: dict[bytes, Subscription] = {}
         for length, by_prefix in self._by_prefix.items():
-            for each in by_prefix.get(key[:length], ()):
-                if not each.has_ended:
+            for each in by_prefix.get(key[:length], _NO_ROWS).values():
+                has_ended = each.has_ended
+                if has_ended or each.route.state == UNBOUND:
+                    self._suspects[each.key] = each
+                if not has_ended:
                     matches[each.key[:METHOD_STEM_BYTES]] = each
         return [*matches.values()]
 
-    def renew(self) -> None:
-        """Read the rows, and start a new lease."""
-        started_at, cached = time.monotonic(), self.by_key
-        current: dict[bytes, Subscription] = {}
-        request = messages.ReadSubscriptions(self._topic, [*cached])
-        for key, value in self._runtime.rpc.request(request):
-            subscription = (
-                cached.get(key) or self.by_key.get(key) or Subscription(key, Row(*unpackb(value)))
-            )
-            if not _delete_if_ended(self._runtime, subscription):
-                current[key] = subscription
-        by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
-        for each in sorted(current.values(), key=lambda each: len(each.row.prefix)):
-            prefix = each.row.prefix
-            by_prefix.setdefault(len(prefix), {}).setdefault(prefix, []).append(each)
-        valid_until = started_at + _lease_s(self._runtime)
-        if valid_until > self.valid_until:  # Otherwise another thread has newer rows.
-            self.removed += [
-                each for key, each in self.by_key.items() if each.held_count and key not in current
-            ]
-            self.by_key, self._by_prefix, self.valid_until = current, by_prefix, valid_until
+    def renew(self, key: bytes | None = None, *, checks_all: bool = False) -> list[Subscription]:
+        """Read the changes of the rows, delete some that have ended, and start a new lease.
 
-    def find_absent(self) -> None:
-        """Look up the subscribers that are away."""
+        It checks the new rows, the suspects and a few others in turn, and returns those that stay.
+
+        Args:
+            key: the key of the message that needs the lease.
+        """
+        valid_until = time.monotonic() + _lease_s(self._runtime)
+        changes = self._read_changes()
+        rows: dict[bytes, Subscription | None] = {}
+        checked = self._take_due(key, len(self.by_key) if checks_all else _SAMPLE_LEN)
+        for row_key, value in changes.rows:
+            rows[row_key] = None if value is None else self.by_key.get(row_key)
+            if value is not None and rows[row_key] is None:
+                rows[row_key] = checked[row_key] = Subscription(row_key, Row(*unpackb(value)))
+        for each in [*checked.values()]:
+            is_deleted = rows.get(each.key, None if changes.is_snapshot else each) is None
+            if is_deleted or _delete_if_ended(self._runtime, each):
+                rows[each.key] = None
+                del checked[each.key]
+        with self._lock:
+            if (changes.revision, valid_until) > (self._revision, self.valid_until):
+                self._apply(dict.fromkeys(self.by_key) | rows if changes.is_snapshot else rows)
+                self._revision = changes.revision  # After an interrupt, the changes come again.
+                self.valid_until = valid_until
+            else:  # Another thread has read the rows later.
+                self.valid_until = max(self.valid_until, valid_until)
+        return [*checked.values()]
+
+    def _read_changes(self) -> messages.SubscriptionChanges:
+        request = self._runtime.rpc.request
+        if version.in_use() < messages.ReadSubscriptionChanges.since:
+            rows = request(messages.ReadSubscriptions(self._topic, []))
+            return messages.SubscriptionChanges(self._revision, True, rows)
+        reply = request(messages.ReadSubscriptionChanges(self._topic, self._revision))
+        return messages.SubscriptionChanges(*reply)
+
+    def _take_due(self, key: bytes | None, sample_len: int) -> dict[bytes, Subscription]:
+        with self._lock:
+            if key is not None:
+                self.matching(key)
+            due, self._suspects = self._suspects, {}
+            for each in [*islice(self.by_key.values(), sample_len)]:
+                self.by_key.move_to_end(each.key)
+                due[each.key] = each
+        return due
+
+    def _apply(self, rows: dict[bytes, Subscription | None]) -> None:
+        for key, each in rows.items():
+            if each is not None:
+                self._insert(self.by_key.setdefault(key, each))
+            elif key in self.by_key:
+                self._discard(self.by_key[key])
+
+    def _insert(self, subscription: Subscription) -> None:
+        prefix = subscription.row.prefix
+        if len(prefix) not in self._by_prefix:
+            self._by_prefix = dict(sorted([*self._by_prefix.items(), (len(prefix), {})]))
+        self._by_prefix[len(prefix)].setdefault(prefix, {})[subscription.key] = subscription
+
+    def _discard(self, subscription: Subscription) -> None:
+        prefix = subscription.row.prefix
+        by_prefix = self._by_prefix.get(len(prefix), {})
+        by_prefix.get(prefix, {}).pop(subscription.key, None)
+        if not by_prefix.get(prefix):
+            by_prefix.pop(prefix, None)
+        if not by_prefix:
+            self._by_prefix.pop(len(prefix), None)
+        if subscription.held_count:
+            self.removed.append(subscription)
+        del self.by_key[subscription.key]
+
+    def find_absent(self, subscriptions: Iterable[Subscription]) -> None:
+        """Look up those of these subscribers that are away."""
         now = time.monotonic()
-        for each in self.by_key.values():
+        for each in subscriptions:
             if each.route.state == UNBOUND and now - each.sought_at >= _LOOKUP_INTERVAL_S:
                 each.sought_at = now
                 self._runtime.actors.resolver.resolve(each.route)
@@ -232,7 +301,8 @@ class Sweeper:
         if self._unchecked is None:
             self._unchecked = self._table.keys(b"")
             random.Random().shuffle(self._unchecked)
-        keys, self._unchecked = self._unchecked[:_SAMPLE_LEN], self._unchecked[_SAMPLE_LEN:]
+        keys = self._unchecked[-_SAMPLE_LEN:]
+        del self._unchecked[-_SAMPLE_LEN:]
         self._sample = [*self._sample[-_SAMPLE_LEN:], *filter(None, map(self._load, keys))]
 
     def _load(self, key: bytes) -> Subscription | None:

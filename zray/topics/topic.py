@@ -229,8 +229,8 @@ class Topic:
 
         def count() -> int:
             runtime.receiver.wait_until(bool, 0.0)
-            subscriptions.renew()
-            living = [each for each in subscriptions.by_key.values() if not each.has_ended]
+            subscriptions.renew(checks_all=True)
+            living = [each for each in [*subscriptions.by_key.values()] if not each.has_ended]
             return len(
                 {(each.route.identity, each.method._key, each.method._name) for each in living}
             )

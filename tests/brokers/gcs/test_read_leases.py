@@ -10,8 +10,10 @@ from zray.brokers.gcs.read_leases import TOPIC_ROWS
 from zray.brokers.gcs_client.topic_replica import IDLE_S
 from zray.errors import GcsUnavailableError
 from zray.protocol.limits import TOPIC_READ_LEASE_S
-from zray.protocol.messages import TOPICS_NAMESPACE
+from zray.protocol.messages import TOPIC_DIGEST_BYTES, TOPICS_NAMESPACE
 from zray.protocol.roles import Role
+
+TOPIC = bytes(TOPIC_DIGEST_BYTES)
 
 
 @pytest.fixture
@@ -27,11 +29,14 @@ def nodes(world):
 
 def read(client, prefix=b""):
     replica = client.session.topic_replica
-    return replica.keys(prefix) if replica.begin_read(client.world.now) else None
+    if not replica.begin_read(client.world.now):
+        return None
+    keys = [key.removeprefix(TOPIC) for key, _value in replica.index.changes(TOPIC, 0).rows]
+    return sorted(key for key in keys if key.startswith(prefix))
 
 
 def put(key):
-    return commands.KvPut(TOPICS_NAMESPACE, key, b"row", True)
+    return commands.KvPut(TOPICS_NAMESPACE, TOPIC + key, b"row", True)
 
 
 def barrier(client):
@@ -46,7 +51,7 @@ def test_a_barrier_passes_as_soon_as_the_replicas_have_the_change(nodes):
     writer, reader = nodes
     for key in (b"b2", b"c", b"a", b"b1", b"b1", b"b3"):
         writer.ask(put(key))
-    writer.ask(commands.KvDelete(TOPICS_NAMESPACE, b"b2"))
+    writer.ask(commands.KvDelete(TOPICS_NAMESPACE, TOPIC + b"b2"))
     assert barrier(writer) == [None]
     assert read(reader, b"b") == [b"b1", b"b3"]
     assert not reader.sent
@@ -111,6 +116,21 @@ def test_an_unused_replica_ends_and_starts_again(world, nodes):
     assert read(reader) is None
     world.settle()
     assert read(reader) == [b"a"]
+
+
+def test_a_revision_of_an_earlier_replica_gets_all_rows(world, nodes):
+    writer, reader = nodes
+    for key in (b"a", b"b", b"c"):
+        writer.ask(put(key))
+    assert barrier(writer) == [None]
+    index = reader.session.topic_replica.index
+    revision = index.revision
+    world.passes(IDLE_S + 5, step=0.5)
+    writer.ask(commands.KvDelete(TOPICS_NAMESPACE, TOPIC + b"a"))
+    assert read(reader) is None
+    world.settle()
+    changes = index.changes(TOPIC, revision)
+    assert (changes.is_snapshot, len(changes.rows)) == (True, 2)
 
 
 def test_a_gateway_may_follow_the_subscriptions_and_no_other_rows(nodes):
