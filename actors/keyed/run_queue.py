@@ -16,6 +16,9 @@ from .interleaving import Interleaving
 from .open_calls import OpenCalls
 from .turn import UNLOAD, ActiveKey, LocalCall, Turn
 
+READY_MAX = knobs.waits(128, tiny=1)
+"""The number of keys that a shard lets wait for a turn before it stops routing ahead. Further calls
+wait in their order of arrival, because each such key needs a mailbox."""
 _SPARES_MAX = knobs.tunes(128, tiny=1)
 """The number of empty mailboxes that a shard keeps for the next calls."""
 
@@ -66,9 +69,12 @@ class RunQueue:
         self.add_local(key, LocalCall(call))
 
     def on_finished(self, key: ActiveKey, turn: Turn) -> None:
-        """Let a key start its next turn."""
         turn.is_finished, key.turn, self._fibers.turn = True, None, None
         del self.turns[turn]
+        self.release(key)
+
+    def release(self, key: ActiveKey) -> None:
+        """Let a key start its next turn, or free what only its calls have needed."""
         mailbox = key.mailbox
         with self._instance.lock:
             mailbox.default.running.clear()

@@ -2,7 +2,8 @@
 
 _route() drops a call that its caller has sent before, and puts any other into the Mailbox of its
 key, which runs one *turn* at a time (turn_runner.py). A turn that waits may let those of other
-keys run (interleaving.py). The *hub* is the worker's main loop, in which no turn runs.
+keys run (interleaving.py). The *hub* is the worker's main loop, in which no turn runs. The keys take
+turns (round robin), so the shard routes ahead of them, past the backlog of a hot key.
 
 A turn changes its key's state only at its end. A checkpoint therefore has each key's state from
 between two of its calls, whichever turns are waiting, and it lists the unfinished calls. The shard
@@ -42,7 +43,7 @@ from ..methods.dispatcher import Dispatcher
 from ..methods.event_loop import EventLoop
 from ..methods.executor import CallQueue, NotQuiescentError, RunningCall
 from ..methods.instance import Instance
-from ..methods.mailbox import Mailbox, Reason, Skip
+from ..methods.mailbox import CallId, Mailbox, Reason, Skip
 from ..recovery import rng_state
 from ..recovery.attempts import call_id_of
 from ..recovery.commit_watchdog import CommitWatchdog
@@ -58,7 +59,7 @@ from .hub import Hub
 from .key_methods import KeyMethods
 from .open_calls import OpenCalls, open_row
 from .pauses import Pauses
-from .run_queue import RunQueue
+from .run_queue import READY_MAX, RunQueue
 from .running_turn import RunningTurn
 from .shard import Shard
 from .subscriptions import KeySubscriptions
@@ -130,8 +131,14 @@ class ShardExecutor:
         self.pauses = Pauses(
             context, instance, store, hub, queue, calls, activations, suspects, self._change_code
         )
-        self._watches: dict[bytes, list[ActorCall]] = {}
+        self._watches: dict[bytes, dict[CallId, ActorCall]] = {}
+        self._watched: dict[CallId, bytes] = {}
+        """The key of each watch."""
         self._postponed_at = 0
+        self._overrun_s: float | None = None
+        """The time by which the last slice has overrun, if it has scheduled the next one."""
+        self._last_key: ActiveKey | None = None
+        """The key of the latest turn, which queues behind the calls that have arrived meanwhile."""
         if loop is not None:
             vars(loop)["run_in_executor"] = partial(self._run_in_executor, loop.run_in_executor)
         self._install_hooks()
@@ -188,9 +195,9 @@ class ShardExecutor:
     # -- For the worker --------------------------------------------------------------------------
 
     def dispatch(self, instance: Instance) -> None:
-        if self.hub.loop is None:
+        if self.hub.loop is None and self._overrun_s is None:
             self._run()
-        else:
+        else:  # The calls that are still in the worker's queue join the same slice.
             self.queue.run_soon()
 
     def abandon(self, _instance: Instance, /) -> None:
@@ -223,9 +230,8 @@ class ShardExecutor:
         return local + [turn.call for turn in self.queue.turns]
 
     def cancel_watches_of(self, gone: Set[bytes]) -> None:
-        for call in [call for calls in self._watches.values() for call in calls]:
-            if call.client in gone:
-                self._cancel_watch(call.client, call.number)
+        for client, number in [each for each in self._watched if each[0] in gone]:
+            self._cancel_watch(client, number)
 
     def forget(self, gone: Set[bytes]) -> None:
         """Drop the numbers and holes of callers that will never send a call again."""
@@ -279,7 +285,7 @@ class ShardExecutor:
         return [self._report(each) for each in turns if each and each.call is not call]
 
     def mailbox_of(self, instance: Instance, client: bytes, number: int, /) -> Mailbox:
-        if self._watches:
+        if (client, number) in self._watched:
             self.hub.soon(partial(self._cancel_watch, client, number))
         key = self.open_calls.unfinished.get((client, number))
         return instance.mailbox if key is None else key.mailbox
@@ -310,27 +316,35 @@ class ShardExecutor:
 
     def _run(self) -> None:
         """Route calls and start turns for one time slice, and commit when nothing is left."""
-        context, mailbox, end = self.context, self.instance.mailbox, _now() + _SLICE_S
+        context, mailbox = self.context, self.instance.mailbox
         fibers, is_idle = self.fibers, False
         if context.runtime.connection.transport.unsent_bytes:
             self.dispatcher.slow_callers.update()
         with self.instance.lock:
             mailbox.park(in_inbox=True)
         self.queue.is_running = True
+        overrun_s, self._overrun_s = self._overrun_s, None
+        if len(mailbox.inbox) > 1 or overrun_s is not None:
+            self._route_ahead(_SLICE_S + (overrun_s or 0.0))  # As long as the turns have taken.
+        end = _now() + _SLICE_S
         while not (is_idle or mailbox.is_closed):
             if (now := _now()) > end or fibers.starting >= _STARTING_MAX:
                 if fibers.starting >= _STARTING_MAX:
                     knobs.reached("_STARTING_MAX")
+                self._overrun_s = max(0.0, now - end)
                 context.runtime.receiver.read_in_background()
                 self.queue.run_soon()
                 break
             if mailbox.inbox:
-                self._route()
+                self._route(may_upgrade=False)
             if (key := self.queue.next_key()) is None:
                 is_idle = not mailbox.inbox
+                if not is_idle:
+                    self._route(may_upgrade=True)
                 continue
             if is_gated := key in fibers.gated:
                 fibers.open_gate(key)
+            self._last_key = key
             self._start(key, now)
             if is_gated and self.hub.loop is not None:
                 # Its task must take its step first, which may be exclusive again.
@@ -408,14 +422,29 @@ class ShardExecutor:
             target = call.decoded = current_target(target, lambda: load(call.arguments)[0])
         return target
 
-    def _route(self) -> None:
+    def _route_ahead(self, budget_s: float) -> None:
+        """Route calls until enough keys wait for a turn. A hot key is only one of those."""
+        mailbox, ready, end = self.instance.mailbox, self.queue.ready, _now() + budget_s
+        while mailbox.inbox and _now() < end:
+            if len(ready) >= READY_MAX:
+                knobs.reached("READY_MAX")
+                break
+            if not self._route(may_upgrade=False):
+                break
+        if self._last_key in ready:
+            ready.move_to_end(self._last_key)
+
+    def _route(self, *, may_upgrade: bool) -> bool:
+        """Route the next call, or return False. An upgrade overtakes no call that can start."""
         instance = self.instance
         call = instance.mailbox.inbox[0]
         target = self._target_of(call)
         packed, name = target.key, target.name
+        if packed is None and name == UPGRADE and not may_upgrade:
+            return False
         key = None if packed is None or name == WATCH_KEY else self.activations.find(packed)
         with instance.lock:
-            instance.mailbox.inbox.popleft()
+            instance.mailbox.pop()
             is_new = self.open_calls.admit(call, key)
             # A repeat must not wait for its key, which may now be waiting for the caller.
             may_repeat = is_new and target.idempotency_key and key and key.is_busy
@@ -441,14 +470,14 @@ class ShardExecutor:
         elif packed is None:
             self.run_unkeyed(call)
         elif key is None:
-            self._watches.setdefault(packed, []).append(call)
-            if (
-                call.is_cancelled
-                or (call.client, call.number) in self.dispatcher.callers.early_cancels
-            ):
-                self._cancel_watch(call.client, call.number)
+            identity = call.client, call.number
+            self._watches.setdefault(packed, {})[identity] = call
+            self._watched[identity] = packed
+            if call.is_cancelled or identity in self.dispatcher.callers.early_cancels:
+                self._cancel_watch(*identity)
         elif self.parts.replies.recovered:
             self.parts.replies.on_new_call(call)
+        return True
 
     def _on_duplicate(self, call: ActorCall) -> None:
         """Answer a resent call, unless its turn will. A link may have lost items of a stream."""
@@ -500,7 +529,7 @@ class ShardExecutor:
         elif taken is not None:
             self.dispatcher.answer_skip(taken)
             self.open_calls.finish(taken.call.client, taken.call.number)
-            self.queue.make_ready(key)
+            self.queue.release(key)
         elif (timer := mailbox.timer) is not None:
             mailbox.timer = None
             self.hub.at(timer.due_at, partial(self._on_batch_due, key, timer.first))
@@ -539,21 +568,20 @@ class ShardExecutor:
 
     def notify_watches(self, packed: bytes, reason: Any, message: str) -> None:
         result = pickle.dumps(ActorEnd(self.instance.actor.hex(), reason, message), 5)
-        for call in self._watches.pop(packed, ()):
-            self.open_calls.finish(call.client, call.number)
-            self.commits.add([(call.client, call.number, result, False)])
+        for client, number in self._watches.pop(packed, ()):
+            del self._watched[client, number]
+            self.open_calls.finish(client, number)
+            self.commits.add([(client, number, result, False)])
 
     def _cancel_watch(self, client: bytes, number: int) -> None:
-        for packed, calls in self._watches.items():
-            for call in calls:
-                if (call.client, call.number) == (client, number):
-                    calls.remove(call)
-                    if not calls:
-                        del self._watches[packed]
-                    self.dispatcher.answer_skip(Skip(call, Reason.CANCELLED))
-                    self.open_calls.finish(client, number)
-                    self.queue.run_soon()
-                    return
+        if (packed := self._watched.pop((client, number), None)) is None:
+            return
+        call = self._watches[packed].pop((client, number))
+        if not self._watches[packed]:
+            del self._watches[packed]
+        self.dispatcher.answer_skip(Skip(call, Reason.CANCELLED))
+        self.open_calls.finish(client, number)
+        self.queue.run_soon()
 
     # -- Calls without a key ---------------------------------------------------------------------
 

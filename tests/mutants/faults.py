@@ -9,12 +9,14 @@ from tests.mutants.commits import COMMITS
 from tests.mutants.driver_links import DRIVER_LINKS
 from tests.mutants.durable import DURABLE
 from tests.mutants.failover import HOMES
+from tests.mutants.fairness import FAIRNESS
 from tests.mutants.fast_paths import SHORT_WAYS
 from tests.mutants.fault import Fault
 from tests.mutants.fingerprints import FINGERPRINTS
 from tests.mutants.journal_safety import JOURNAL_SAFETY
 from tests.mutants.lookups import LOOKUPS
 from tests.mutants.months import MONTHS
+from tests.mutants.overload import OVERLOAD
 from tests.mutants.plain_python import PLAIN_PYTHON
 from tests.mutants.raft import VOTERS
 from tests.mutants.recovery import RECOVERY
@@ -290,6 +292,8 @@ FAULTS = (
     *RETENTION,
     *MONTHS,
     *LOOKUPS,
+    *OVERLOAD,
+    *FAIRNESS,
     *PLAIN_PYTHON,
     *ADDRESSES,
     *STEPS,
