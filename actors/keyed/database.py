@@ -38,8 +38,9 @@ import contextlib
 import errno
 import hashlib
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from itertools import chain, islice
 from typing import TypeVar
 from zlib import crc32
@@ -52,9 +53,10 @@ from zray.host.fsync import sync_directory
 from zray.journal.checkpoints import DatabaseAnchor, DatabaseVersion
 from zray.journal.durable_directory import damage_advice
 from zray.journal.journal import DISK_FULL, DamagedFileError
-from zray.journal.lmdb_pages import PageFile, Row
+from zray.journal.lmdb_pages import SUCCESSION_SINCE, PageFile, Row
 from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.version import in_use
 
 STATE, LONG_STATE, CODE, FORMAT_KEY = b"k", b"h", b"c", b"#"
 TIMER, DUE, REFERENCES, RESULT = b"u", b"t", b"r", b"v"
@@ -70,6 +72,10 @@ _FIRST_MAP_BYTES = knobs.tunes(64 << 20, tiny=64 << 10)
 """The initial size of the memory map, which grows when it is full."""
 _COPY_ROWS = knobs.tunes(1024)
 """The rows that a copy writes in one transaction, and that are sampled for a checksum."""
+_COMPACTED_BYTES_MIN = knobs.tunes(4 << 20, tiny=1)
+"""A smaller file keeps its free pages."""
+_PAUSE_BYTES_MAX = knobs.tunes(4 << 20)
+"""All calls of a shard wait for a compaction. If it must copy more, it waits for the next start."""
 T = TypeVar("T")
 _FAILURES = (lmdb.Error, OSError, DamagedFileError)
 
@@ -93,21 +99,27 @@ class StateDatabase:
         """Called before an error that will recur for as long as the file stays open."""
         self._has_kind: dict[bytes, bool] = {}
         """Whether this generation has any row of a kind. An activation reads several rare ones."""
+        self._peak_rows: int | None = None
+        """The most rows since compact() has last counted the free pages; None before any commit."""
         is_verified, anchor.is_verified = anchor.is_verified, False
         try:
             if anchor.version is None:
                 exists = must_exist or (os.path.exists(path) and os.path.getsize(path) > 0)
                 anchor.version, is_verified = self._create(exists=exists), True
-            with contextlib.ExitStack() as on_failure:
-                self._pages = on_failure.enter_context(closing(PageFile(path)))
-                if not is_verified:
-                    self._pages.verify(anchor.version)
-                self._roll_back_to(anchor.version.generation)
-                self._environment = _open(path, sync=is_durable)
-                self._last_change = self._pages.last_change()
-                on_failure.pop_all()
+            self._open_file(anchor.version, is_verified=is_verified)
         except _FAILURES as error:
             raise self._error(error) from None
+
+    def _open_file(self, named: DatabaseVersion, *, is_verified: bool) -> None:
+        with contextlib.ExitStack() as on_failure:
+            self._pages = on_failure.enter_context(closing(PageFile(self._path)))
+            self.anchor.version = version = self._pages.resolve(named)
+            if not is_verified:
+                self._pages.verify(version)
+            self._roll_back_to(version.generation)
+            self._environment = _open(self._path, sync=self._is_durable)
+            self._last_change = self._pages.last_change()
+            on_failure.pop_all()
 
     def _create(self, *, exists: bool) -> DatabaseVersion:
         path, sync = self._path, self._is_durable
@@ -204,6 +216,50 @@ class StateDatabase:
             raise self._error(error) from None
         return True
 
+    def may_shrink(self, removed_rows: int = 0) -> bool:
+        """Return whether compact() may free space after a commit that removes so many rows."""
+        version, (file_bytes, _changed_at) = self.anchor.version, self._last_change
+        if file_bytes < _COMPACTED_BYTES_MIN or in_use() < SUCCESSION_SINCE:
+            return False
+        assert version is not None
+        return self._peak_rows is None or 2 * (version.rows - removed_rows) < self._peak_rows
+
+    def compact(self, named: DatabaseVersion) -> None:
+        """Replace the file with a copy if most of it is free. Call this after each commit.
+
+        It looks at the start of the shard, and after most rows were deleted. Free pages alone do
+        not count later, because the rewrite of one large row leaves as many as it uses.
+
+        Args:
+            named: the version in the last checkpoint, which the disk and the replica must have.
+        """
+        version, (file_bytes, _changed_at) = self.anchor.version, self._last_change
+        assert version is not None
+        if not self.may_shrink():
+            self._peak_rows = max(self._peak_rows or 0, version.rows)
+            return
+        is_start, self._peak_rows = self._peak_rows is None, version.rows
+        try:
+            used_bytes = self._pages.used_bytes(version)
+            if 2 * used_bytes < file_bytes and (is_start or used_bytes <= _PAUSE_BYTES_MAX):
+                self._replace_file(version, named)
+        except _FAILURES as error:
+            raise self._error(error) from None
+
+    def _replace_file(self, version: DatabaseVersion, named: DatabaseVersion) -> None:
+        rows, lock = read_rows(self._path, version), self._pages.locked()
+        try:
+            create_database(self._path, rows, sync=self._is_durable, replaces=named, lock=lock)
+        except OSError as error:
+            if self._pages.is_replaced:
+                raise
+            with contextlib.suppress(OSError):  # The log may be on the same disk.
+                print(f"zray: {self._path} keeps its free space for now: {error}", file=sys.stderr)
+        finally:
+            if self._pages.is_replaced:
+                self.close()
+                self._open_file(named, is_verified=True)
+
 
 def _is_disk_full(path: str, error: Exception) -> bool:
     """Return whether LMDB has lacked space. It reports a short write as an input/output error."""
@@ -289,7 +345,9 @@ def has_checksums(pages: PageFile) -> bool:
 def read_rows(path: str, version: DatabaseVersion | None = None) -> Iterator[Row]:
     """Yield the rows of a version, or the latest, without LMDB. Raises DamagedFileError."""
     with closing(PageFile(path)) as pages:
-        meta = pages.latest() if version is None else pages.meta_of(version.generation)
+        meta = (
+            pages.latest() if version is None else pages.meta_of(pages.resolve(version).generation)
+        )
         is_checked = version is not None or has_checksums(pages)
         for key, stored in pages.rows(meta):
             value = _value_of(path, key, stored) if is_checked else stored
@@ -299,8 +357,20 @@ def read_rows(path: str, version: DatabaseVersion | None = None) -> Iterator[Row
                 raise DamagedFileError(f"{path} has the format of a later release")
 
 
-def create_database(path: str, rows: Iterable[Row], *, sync: bool) -> DatabaseVersion:
-    """Create or replace a file atomically. Raises DamagedFileError as `rows` does, or OSError."""
+def create_database(
+    path: str,
+    rows: Iterable[Row],
+    *,
+    sync: bool,
+    replaces: DatabaseVersion | None = None,
+    lock: AbstractContextManager[object] | None = None,
+) -> DatabaseVersion:
+    """Create or replace a file atomically. Raises DamagedFileError as `rows` does, or OSError.
+
+    Args:
+        replaces: for a compaction, the version that the journal names.
+        lock: keeps a backup from the old file during the rename.
+    """
     partial, left = f"{path}.new", chain([(FORMAT_KEY, _FORMAT)], rows)
     with contextlib.suppress(FileNotFoundError):
         os.unlink(partial)
@@ -308,10 +378,15 @@ def create_database(path: str, rows: Iterable[Row], *, sync: bool) -> DatabaseVe
         with _open(partial, sync=False) as environment:
             while batch := dict(islice(left, _COPY_ROWS)):
                 _commit(environment, batch)
+        with closing(PageFile(partial)) as pages:
+            version = pages.version_of(pages.latest())
+            if replaces is not None:
+                pages.write_succession(replaces, version)
         if sync:
             with open(partial, "rb") as file:
                 os.fsync(file.fileno())
-        os.replace(partial, path)
+        with lock or contextlib.nullcontext():
+            os.replace(partial, path)
     except lmdb.Error as error:
         if _is_disk_full(path, error):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path) from None
@@ -321,5 +396,4 @@ def create_database(path: str, rows: Iterable[Row], *, sync: bool) -> DatabaseVe
             os.unlink(partial)
     if sync:
         sync_directory(os.path.dirname(path))
-    with closing(PageFile(path)) as pages:
-        return pages.version_of(pages.latest())
+    return version

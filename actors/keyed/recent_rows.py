@@ -24,6 +24,7 @@ class RecentRows:
     def __init__(self, rows: Rows) -> None:
         self.rows = rows
         self.nbytes = sum(len(each or b"") for each in rows.values())
+        self._deletions = sum(each is None for each in rows.values())
         self._unlogged: Rows = {}
         """The changes since the last checkpoint."""
         self._logged_bytes = self._checkpoints = 0
@@ -38,12 +39,20 @@ class RecentRows:
         rows, nbytes = self.rows, len(value or b"")
         if row in rows:
             self.nbytes -= len(rows[row] or b"")
+            self._deletions -= rows[row] is None
         else:
             self._unindexed[row] = None
         self.nbytes += nbytes
         rows[row] = self._unlogged[row] = value
         if value is None and row in self._new:
             self._forget(row)
+        elif value is None:
+            self._deletions += 1
+
+    @property
+    def removed_rows(self) -> int:
+        """An estimate of the rows that the database will lose. Each written row may be new."""
+        return max(0, 2 * self._deletions - len(self.rows))
 
     def _forget(self, row: bytes) -> None:
         if self._new.pop(row) == self._checkpoints:

@@ -120,18 +120,20 @@ class ShardStore(StateStore):
 
     def after_checkpoint(self, sync: Callable[[], None], /) -> None:
         """Move the recent rows to the database if that is due."""
-        assert self.anchor.version is not None
-        if not self._recent.is_flush_due(self.anchor.version.generation):
+        named, recent, database = self.anchor.version, self._recent, self._database
+        assert named is not None
+        if not (recent.is_flush_due(named.generation) or database.may_shrink(recent.removed_rows)):
             return
         if get_ident() != self._thread:
             return  # The watchdog commits, and the running turn may be reading the rows.
         sync()
         self._add_code()
-        if not self._database.commit(self._rows, self._recent.nbytes):
+        if self._rows and not database.commit(self._rows, recent.nbytes):
             return
         self._rows.clear()
         self._recent, self._has_rows_record = RecentRows(self._rows), False
         self.has_changes = False
+        database.compact(named)
 
     def _add_code(self) -> None:
         for digest, data in stored_code.named_in(filter(None, self._rows.values())).items():

@@ -113,7 +113,7 @@ def _describe(actor: StoredActor) -> ActorRow:
 def _describe_database(row: ActorRow, path: str, intact: IntactJournal) -> None:
     if intact.database is not None:
         with closing(PageFile(path)) as pages:
-            pages.meta_of(intact.database.generation)
+            pages.meta_of(pages.resolve(intact.database).generation)
     if row.keys is None:
         kinds, rows = (database.STATE, database.LONG_STATE), database.read_rows(path)
         row.keys, row.has_uncounted_keys = sum(key.startswith(kinds) for key, _value in rows), True

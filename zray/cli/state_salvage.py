@@ -246,6 +246,9 @@ def _good_rows(path: str, version: DatabaseVersion | None, result: SalvagedActor
     """Yield the usable rows of a database, and then add the losses to `result`."""
     expected, count = None if version is None else version.rows, 0
     with noting(result.problems), closing(PageFile(path)) as pages:
+        with contextlib.suppress(DamagedFileError):  # _best_meta() reports that.
+            if version is not None:
+                expected = (version := pages.resolve(version)).rows
         meta = _best_meta(pages, version, result)
         if meta is not None and (version is None or meta.generation > version.generation):
             expected = meta.rows

@@ -9,7 +9,7 @@ only the pages of each commit, and writes them in place. Shadow paging makes tha
 pages are free in the generation that the copy's journal still names (lmdb_pages.py).
 
 The source keeps two generations, so a shard commits only after its replica has the latest
-checkpoint. A copy that falls further behind starts over.
+checkpoint. A copy that falls further behind starts over, and so does one of a compacted database.
 
 A new copy is verified while it is read, so a damaged file never replaces an intact copy.
 """
@@ -51,6 +51,8 @@ class _PageCopy(Struct):
     left: Sequence[int]
     checksum: RunningChecksum | None
     """None if the pages are verified already."""
+    succession: bytes
+    """That of the file with these pages. It changes if a compaction replaces the file."""
 
 
 class CopyCursor:
@@ -137,13 +139,14 @@ class CopyCursor:
             return part
         commit = replace(part, is_first=False, begin=part.end, data=b"")
         with closing(PageFile(self._path + DATABASE_SUFFIX)) as database:
+            version, succession = database.resolve(version), database.succession()
             if not file:
                 checksum = RunningChecksum(database, version)
                 commit = replace(commit, change=DatabaseChange.REPLACE)
-                self._planned = _PageCopy(commit, version, checksum.numbers, checksum)
+                self._planned = _PageCopy(commit, version, checksum.numbers, checksum, succession)
             elif self._version and (numbers := database.pages_between(self._version, version)):
                 commit = replace(commit, change=DatabaseChange.UPDATE)
-                self._planned = _PageCopy(commit, version, numbers, None)
+                self._planned = _PageCopy(commit, version, numbers, None, succession)
             else:
                 self.rewind()
                 return self._read_records()
@@ -166,6 +169,9 @@ class CopyCursor:
                 pages.checksum.verify()  # A damaged database must not replace an intact copy.
             return commit
         with closing(PageFile(self._path + DATABASE_SUFFIX)) as database:
+            if database.succession() != pages.succession:
+                self.rewind()
+                return self._read_records()
             numbers = [*pages.left[: max(1, self._part_bytes // database.page_bytes)]]
             data = database.read_pages(pages.version, numbers)
         begin = numbers[0] * database.page_bytes

@@ -8,6 +8,10 @@ previous generation stays intact. The checksum of a generation is the sum of the
 page and of all pages that are not on its free list. After a commit, the difference between the two
 free lists gives the pages to add and to subtract.
 
+LMDB never shrinks a file, so a *compaction* copies its rows into a new one. The journal still names
+a version of the old file, and no step can change both. The new file therefore has a *succession* in
+the unused part of its first page: the version that it replaces, and its own.
+
 This module reads data version 1 of LMDB on 64-bit machines. It uses pread(), so a short file cannot
 cause SIGBUS.
 """
@@ -43,6 +47,11 @@ _PAGE_HEADER = struct.Struct("=Q2xHH2x")
 _NODE = struct.Struct("=IHH")
 """The value's size, flags, and the key's size. In a branch, the first two are a page number."""
 _WORD = struct.Struct("=Q")
+_SUCCESSION = struct.Struct("=I6Q")
+"""A format number and the two versions. Their CRC-32 follows as a word."""
+_SUCCESSION_FORMAT, _SUCCESSION_AT = 1, 1024
+SUCCESSION_SINCE = 7
+"""The cluster version from which every node reads a succession."""
 _BRANCH, _LEAF, _OVERFLOW_NODE = 1, 2, 1
 _NO_PAGE = 2**64 - 1
 _UNWRITTEN_PAGES = 1 << 22
@@ -156,9 +165,32 @@ class PageFile:
         with self.locked(), open(self.path, "r+b", buffering=0) as file:
             os.pwrite(file.fileno(), older, slot * self.page_bytes)
 
+    def resolve(self, named: DatabaseVersion) -> DatabaseVersion:
+        """Return this file's version for the one that a checkpoint names."""
+        data = self.succession()
+        own = DatabaseVersion(*_SUCCESSION.unpack_from(data)[-3:])
+        return own if data == _succession(named, own) else named
+
+    def succession(self) -> bytes:
+        return self._read(_SUCCESSION_AT, _SUCCESSION.size + _WORD.size)
+
+    def write_succession(self, replaced: DatabaseVersion, own: DatabaseVersion) -> None:
+        with open(self.path, "r+b", buffering=0) as file:
+            os.pwrite(file.fileno(), _succession(replaced, own), _SUCCESSION_AT)
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a compaction has put another file at the path."""
+        return not os.path.samestat(os.fstat(self._descriptor), os.stat(self.path))
+
+    def used_bytes(self, version: DatabaseVersion) -> int:
+        meta = self.meta_of(version.generation)
+        return (meta.last_page + 1 - len(self._free_pages(meta))) * self.page_bytes
+
     # -- Checksums -------------------------------------------------------------------------------
 
-    def verify(self, version: DatabaseVersion) -> None:
+    def verify(self, named: DatabaseVersion) -> None:
+        version = self.resolve(named)
         if self.version_of(self.meta_of(version.generation)) != version:
             raise DamagedFileError(f"{self.path} is damaged: the checksum of its pages is wrong")
 
@@ -229,7 +261,7 @@ class PageFile:
 
     def lock_for_backup(self) -> None:
         """Keep all writers out until close(). Raises BlockingIOError during a write."""
-        if not self._flock(fcntl.LOCK_EX | fcntl.LOCK_NB):
+        if not self._flock(fcntl.LOCK_EX | fcntl.LOCK_NB) or self.is_replaced:
             raise BlockingIOError(f"{self.path} is being written")
 
     def copy_to(self, path: str) -> None:
@@ -362,6 +394,11 @@ class RunningChecksum:
     def verify(self) -> None:
         if self._missing:
             raise DamagedFileError(f"{self._path} is damaged: the checksum of its pages is wrong")
+
+
+def _succession(replaced: DatabaseVersion, own: DatabaseVersion) -> bytes:
+    data = _SUCCESSION.pack(_SUCCESSION_FORMAT, *replaced, *own)
+    return data + _WORD.pack(crc32(data))
 
 
 def split_pages(numbers: Sequence[int], data: bytes) -> Iterator[tuple[int, memoryview]]:
