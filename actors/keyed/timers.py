@@ -1,7 +1,8 @@
 """The timers of a shard's keys, which are rows: one under the key, and one under the due time.
 
 A timer changes only in a turn of its key, and commits with that turn. When it is due, a turn of
-zray's own activates the key and makes the call. Only the earliest due times are in memory.
+zray's own activates the key and makes the call. Only the earliest due times are in memory, and
+tick_window.py limits the timers that have fired and not finished.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from ..recovery.timer_table import TimerCall, TimerTable
 from .database import DUE, TIMER
 from .fibers import Fibers
 from .shard_store import ShardStore
+from .tick_window import TickWindow
 from .turn import ActiveKey, LocalCall, Turn
 
 if TYPE_CHECKING:
@@ -100,6 +102,7 @@ class KeyTimers:
         self._window: list[bytes] = []
         """A heap of the unfired rows by due time below `_horizon`. Some may have been deleted."""
         self._horizon = b""
+        self.in_flight = TickWindow(runtime.session.actors.by_number)
 
     def start(self) -> None:
         for timer_id, key in [*self._store.scan(DUE + _NEVER)]:
@@ -167,6 +170,7 @@ class KeyTimers:
         self, turn: Turn, activate: Callable[[Turn], object], timer_id: bytes, due: float
     ) -> None:
         """Make the call of a timer, unless that has changed since it came due."""
+        self.in_flight.on_turn(timer_id)
         key, row = turn.key, self._read(turn.key, timer_id)
         if row is None or row.due != due:
             return
@@ -197,6 +201,7 @@ class KeyTimers:
                 self.retry(turn, _FULL_RETRY_S)
             return
         timer.tick = number_of(result.id)
+        self.in_flight.on_tick(timer.tick)
         if row.period_s is None:
             changes[timer] = result
 
@@ -279,17 +284,14 @@ class KeyTimers:
         at = min(self._clock.to_monotonic(due), time.monotonic() + RESUME_CHECK_S)
         self._hub.at(at, self._fire_due)
 
-    def _fire_due(self) -> None:
-        if (
-            len(self.own_route.outgoing) + len(self._instance.mailbox.inbox)
-            > _WINDOW
-            < len(self.own_route.pending)
-        ):
-            self._wake_at(
-                self._clock.now() + _FULL_RETRY_S
-            )  # Each checkpoint has the unanswered calls.
+    def _poll(self) -> None:
+        self._fire_due(is_poll=True)
+
+    def _fire_due(self, *, is_poll: bool = False) -> None:
+        if not (room := self.in_flight.room(is_poll=is_poll)):
+            self._hub.at(time.monotonic() + _FULL_RETRY_S, self._poll)
             return
-        for _ in range(_FIRED_PER_RUN):
+        for _ in range(min(room, _FIRED_PER_RUN)):
             if not self._window and self._horizon < _NEVER:
                 rows = [row for row, _key in islice(self._store.scan(DUE, self._horizon), _WINDOW)]
                 self._window = [row for row in rows if row < _NEVER]
@@ -302,6 +304,7 @@ class KeyTimers:
                 return
             index = heappop(self._window)
             if (key := self._store.read(DUE + index)) is not None:
+                self.in_flight.on_due(index[_TIME.size :])
                 self._queue(key, FIRE, index[_TIME.size :], due)
         knobs.reached("_FIRED_PER_RUN")
         self._wake_at(0.0)

@@ -16,15 +16,15 @@ from tests.sim import programs
 from tests.sim.scenario import Cluster
 from zray import errors
 
-_FAR_S = 50.0
-"""The delay of a future timer."""
+_FAR_S = 12.0
+"""The delay of a future timer, which outlasts the operations."""
 _METHOD_S = 0.0001
 """The duration of a method. Without one, no time slice would end, and no batch of replies."""
 
 
 class Service:
-    def __init__(self, _key=None):
-        self.count, self.held = 0, None
+    def __init__(self, key=None):
+        self.key, self.count, self.held = key, 0, None
 
     def read(self, *_arguments):
         return self.count
@@ -76,7 +76,7 @@ class Setting:
     """
 
     def __init__(self, cluster: Cluster, kind: str) -> None:
-        self.cluster, self.has_keys = cluster, kind.endswith("key")
+        self.cluster, self.kind, self.has_keys = cluster, kind, kind in _KEYS
         self.gate = programs.call.remote(programs.await_note, "open")
         self.topic = zray.topic("news")
         cls, options = AsyncService if "async" in kind else Service, {**KINDS[kind]}
@@ -149,8 +149,8 @@ def keep_reference(service):
     service.held = zray.put([zray.put(1)])
 
 
-def subscribe(_service, topic):
-    topic.subscribe(_me().write, prefix=f"{zray.get_runtime_context().key}/")
+def subscribe(service, topic):
+    topic.subscribe(_me().write, prefix=f"{service.key}/")
 
 
 def make_reference(_service):
@@ -225,7 +225,6 @@ def due_timers(setting, count):
 def future_timers(setting, count):
     setting.run_each(count, set_timer, _FAR_S, setting.sink)
     yield
-    setting.cluster.sleep(_FAR_S)
     setting.await_count(setting.sink, count)
 
 
@@ -415,8 +414,10 @@ def rest(setting):
 
 
 def restart(setting):
-    setting.cluster.kill(setting.cluster.worker(setting.run(pid)))
-    commit(setting)
+    """Restart the subject, or else a neighbour, because a pile may end with a plain actor."""
+    victim = setting.subject if setting.kind in _JOURNALED else setting.sink
+    setting.cluster.kill(setting.cluster.worker(zray.get(victim.run.remote(pid))))
+    zray.get(victim.read.remote())
 
 
 _numbers = itertools.count()
