@@ -13,6 +13,7 @@ from zray.protocol.rows import MethodCall
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
 
+    from .methods.load_shedding import Run
     from .stream_items import StreamItems
 
 
@@ -71,6 +72,8 @@ class ActorCall(Struct, eq=False):
     """It must run next, because withheld replies wait for its checkpoint and have no snapshot."""
     before_retry: Callable[[BaseException, bool], None] | None = None
     """Steps.before_retry(), if the call has steps."""
+    run: Run | None = None
+    """Set when a call or a batch with a deadline starts."""
 
     @property
     def target(self) -> CallTarget:

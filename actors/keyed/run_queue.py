@@ -11,6 +11,7 @@ from zray.protocol import knobs
 from ..actor_call import ActorCall
 from ..methods.instance import Instance
 from ..methods.mailbox import CallId, Mailbox
+from ..recovery.recorded_clocks import monotonic as _now
 from .fibers import Fibers
 from .interleaving import Interleaving
 from .open_calls import OpenCalls
@@ -71,6 +72,9 @@ class RunQueue:
     def on_finished(self, key: ActiveKey, turn: Turn) -> None:
         turn.is_finished, key.turn, self._fibers.turn = True, None, None
         del self.turns[turn]
+        if (run := turn.call.run) is not None:
+            is_cut_short = turn.call.is_cancelled and self._fibers.hub.loop is not None
+            run.shedder.finish(run, _now(), is_cut_short=is_cut_short)
         self.release(key)
 
     def release(self, key: ActiveKey) -> None:

@@ -2,8 +2,8 @@
 
 _route() drops a call that its caller has sent before, and puts any other into the Mailbox of its
 key, which runs one *turn* at a time (turn_runner.py). A turn that waits may let those of other
-keys run (interleaving.py). The *hub* is the worker's main loop, in which no turn runs. The keys take
-turns (round robin), so the shard routes ahead of them, past the backlog of a hot key.
+keys run (interleaving.py). The *hub* is the worker's main loop, in which no turn runs. The keys
+take turns (round robin), so the shard routes ahead of them, past the backlog of a hot key.
 
 A turn changes its key's state only at its end. A checkpoint therefore has each key's state from
 between two of its calls, whichever turns are waiting, and it lists the unfinished calls. The shard
@@ -43,6 +43,7 @@ from ..methods.dispatcher import Dispatcher
 from ..methods.event_loop import EventLoop
 from ..methods.executor import CallQueue, NotQuiescentError, RunningCall
 from ..methods.instance import Instance
+from ..methods.load_shedding import Shedder
 from ..methods.mailbox import CallId, Mailbox, Reason, Skip
 from ..recovery import rng_state
 from ..recovery.attempts import call_id_of
@@ -121,6 +122,7 @@ class ShardExecutor:
         self.methods = KeyMethods(
             instance, dispatcher.callers, store, fibers, timers, hooks, activations
         )
+        self._shedder = Shedder()
         queue.no_mailbox = self._new_mailbox()
         self.runner = fibers.scheduler = TurnRunner(
             *of_turns, hooks, activations, self.methods, self.commit, self.notify_watches
@@ -163,6 +165,7 @@ class ShardExecutor:
         mailbox = Mailbox(self.dispatcher.callers, _SERIAL, is_serial=True)
         mailbox.policy_of = self.methods.mailbox.policy_of
         mailbox.is_repeat = self.instance.mailbox.is_repeat
+        mailbox.default.shedder = self._shedder
         return mailbox
 
     def _new_key(self, packed: bytes) -> ActiveKey:
@@ -431,7 +434,7 @@ class ShardExecutor:
                 break
             if not self._route(may_upgrade=False):
                 break
-        if self._last_key in ready:
+        if self._last_key is not None and self._last_key in ready:
             ready.move_to_end(self._last_key)
 
     def _route(self, *, may_upgrade: bool) -> bool:
@@ -525,7 +528,9 @@ class ShardExecutor:
             key.activation = key.activation or Activation(self.hub.variables_for_key())
             turn = key.turn = Turn(key, taken, local, key.activation)
             self.queue.turns[turn] = None
-            self.fibers.start(turn, partial(self.runner.run, turn))
+            is_delayed = taken.run and self.hub.loop and not taken.members
+            run = self._recheck_and_run if is_delayed else self.runner.run
+            self.fibers.start(turn, partial(run, turn))
         elif taken is not None:
             self.dispatcher.answer_skip(taken)
             self.open_calls.finish(taken.call.client, taken.call.number)
@@ -533,6 +538,19 @@ class ShardExecutor:
         elif (timer := mailbox.timer) is not None:
             mailbox.timer = None
             self.hub.at(timer.due_at, partial(self._on_batch_due, key, timer.first))
+
+    def _recheck_and_run(self, turn: Turn) -> None:
+        """Skip a call whose time other turns have used up since its task was created."""
+        call, mailbox = turn.call, turn.key.mailbox
+        with self.instance.lock:
+            skip = None if turn.end else mailbox.recheck(mailbox.default, call, _now())
+        if skip is None:
+            self.runner.run(turn)
+            return
+        self.watchdog.reclaim()
+        self.dispatcher.answer_skip(skip)
+        self.open_calls.finish(call.client, call.number)
+        self.queue.on_finished(turn.key, turn)
 
     def _on_batch_due(self, key: ActiveKey, first: ActorCall) -> None:
         with self.instance.lock:

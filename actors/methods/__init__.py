@@ -2,6 +2,7 @@
 
 Calls:
     mailbox.py             the state machine that decides which call starts next
+    load_shedding.py       the state machine that skips the calls that cannot finish in time
     slow_callers.py        finds the callers that do not read their results (backpressure)
     dispatcher.py          its I/O layer
     executor.py            the interface that reports and quiesces the calls of any actor

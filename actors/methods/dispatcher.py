@@ -171,6 +171,8 @@ class Dispatcher:
                     self.calls.execute(instance, taken, running, span)
                 else:
                     self._skip(instance, taken)
+                if group.shedder is not None and isinstance(taken, ActorCall):
+                    self._end_run(instance, taken)
                 if not has_slice and (mailbox.inbox or group.waiting):
                     has_slice = True
                     context.start_slice(span)
@@ -236,6 +238,8 @@ class Dispatcher:
         mailbox = instance.mailbox
         if self._transport.unsent_bytes:
             self.slow_callers.update()
+        if finished is not None and finished.run is not None:
+            self._end_run(instance, finished)
         while True:
             with instance.lock:
                 if finished is not None and group is not None:
@@ -251,6 +255,18 @@ class Dispatcher:
                     self.on_stopped(instance)
                 return None
             self._skip(instance, taken)
+
+    def _end_run(self, instance: Instance, call: ActorCall) -> None:
+        """Report the end of a call to its Shedder. Under overload, no message may wait."""
+        if (run := call.run) is None:
+            return
+        is_cut_short = call.is_cancelled and (instance.spec.is_async or instance.loop is not None)
+        with instance.lock:
+            is_shedding = run.shedder.finish(run, _now(), is_cut_short=is_cut_short)
+        if is_shedding:
+            self.context.runtime.sender.flush()
+            # The timeout of a call from another node counts only from its arrival.
+            self.context.runtime.receiver.read_in_background()
 
     def _record_start(self, instance: Instance, call: ActorCall) -> None:
         """Record that a call starts, so that a crash does not resend it without using a retry."""
@@ -274,11 +290,11 @@ class Dispatcher:
         self.take(instance, None)
         return [group for group in instance.mailbox.groups.values() if group.is_ready]
 
-    def recheck(self, instance: Instance, call: ActorCall) -> bool:
+    def recheck(self, instance: Instance, group: Group, call: ActorCall) -> bool:
         """Return whether a call from take() may still run after a delay, and reply if not."""
         while True:
             with instance.lock:
-                skip = instance.mailbox.recheck(call, _now())
+                skip = instance.mailbox.recheck(group, call, _now())
             if skip is None:
                 return True
             self._skip(instance, skip)
@@ -319,7 +335,9 @@ class Dispatcher:
         call = skip.call
         if call.is_answered:
             return
-        if skip.reason is Reason.EXPIRED:
+        if skip.reason is Reason.SHED:
+            self.context.events.record_shed()
+        if skip.reason in (Reason.EXPIRED, Reason.SHED):
             self.calls.reply_all(call, deadline_exceeded(call.target.name))
         else:
             self.calls.reply_cancelled(call)

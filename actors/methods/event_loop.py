@@ -317,7 +317,7 @@ class EventLoop:
         current_task.local.set(running)
         try:
             may_skip = call.deadline or call.members or call.is_cancelled
-            if not may_skip or self._dispatcher.recheck(instance, call):
+            if not may_skip or self._dispatcher.recheck(instance, group, call):
                 await self._calls.execute_async(instance, call, running, method)
         finally:
             if write_back is not None:

@@ -13,6 +13,7 @@ A call passes three stages::
 - Cancellation and deadlines. A cancelled or expired call keeps its place, and take() returns a Skip
   at its turn. A journal therefore sees all calls in one order. A conflated message of a topic
   counts as cancelled if a newer one of another publisher has overtaken it.
+- Overload. A call that cannot finish in time is skipped as an expired one is (load_shedding.py).
 - Barriers. The upgrade of a concurrent actor must run alone. Later calls are held until the
   barrier is lifted. Only the actor's own process may pass it, while a call ahead of it is
   unfinished, because that call may be waiting for them.
@@ -29,7 +30,8 @@ from __future__ import annotations
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from enum import Enum, auto
-from itertools import chain
+from itertools import chain, islice
+from math import inf
 from typing import Any, NamedTuple, Protocol
 
 from zray.protocol import knobs
@@ -38,6 +40,7 @@ from zray.protocol.method_names import MethodField
 
 from ..actor_call import ActorCall, Delivery, Stamp
 from .batches import BATCHED, batch_of, members_of
+from .load_shedding import Request, Shedder
 
 CallId = tuple[bytes, int]
 """A caller and its number for a call."""
@@ -62,6 +65,7 @@ class Reason(Enum):
     DUPLICATE = auto()
     CANCELLED = auto()
     EXPIRED = auto()
+    SHED = auto()
     BARRIER = auto()
     """It runs outside the groups, and the I/O layer calls lift_barrier() afterwards."""
 
@@ -176,7 +180,7 @@ class Callers:
 class Group:
     """A concurrency group: calls of one actor that may run concurrently, up to a limit."""
 
-    __slots__ = ("limit", "name", "parked", "running", "started_at", "waiting")
+    __slots__ = ("limit", "name", "parked", "running", "shedder", "started_at", "waiting")
 
     def __init__(self, name: str, limit: int) -> None:
         self.name, self.limit = name, limit
@@ -187,6 +191,8 @@ class Group:
         """The running calls. A batch maps to the members with which it has started."""
         self.started_at = 0.0
         """The time at which take() last started a call."""
+        self.shedder: Shedder | None = None
+        """None until a call with a deadline starts. The keys of a shard share one."""
 
     @property
     def is_ready(self) -> bool:
@@ -322,16 +328,18 @@ class Mailbox:
             if self.policy_of is not None:
                 policy = self.policy_of(self.inbox[0])
                 target = self._group_of(policy)
-                if not self._is_due(policy, now):
+                if self._would_leave_batch(target, now):
+                    pass  # It is skipped alone, so that the batch can still be full.
+                elif not self._is_due(policy, now):
                     return None
-                if batch := self._admit_batch(policy, now):
+                elif batch := self._admit_batch(policy, now):
                     self._enqueue(target, batch)
                     continue
             call = self.pop()
             if not self.admit(call):
                 return Skip(call, Reason.DUPLICATE)
             may_skip = call.is_cancelled or call.deadline or call.stamp or callers.early_cancels
-            if may_skip and (reason := self._reason_to_skip(call, now)):
+            if may_skip and (reason := self._reason_to_skip(target, call, now)):
                 return Skip(call, reason)
             if not self.is_serial:
                 if call.method == self.barrier_method:
@@ -340,6 +348,8 @@ class Mailbox:
             if has_room and target is group and call.client not in self.behind:
                 target.running[call] = ()
                 target.started_at = now
+                if call.deadline:
+                    self._start_run(target, call, now)
                 return call
             self._enqueue(target, call)
 
@@ -395,17 +405,19 @@ class Mailbox:
                 return call
         return self.take(self.default, now)
 
-    def recheck(self, call: ActorCall, now: float) -> Skip | None:
+    def recheck(self, group: Group, call: ActorCall, now: float) -> Skip | None:
         """Return the Skip of an admitted call, or remove one member of a batch and return its Skip.
 
         An event loop also asks after take(), because other coroutines run before a new one.
         """
+        call.run = None
         for each in members_of(call):
-            if reason := self._reason_to_skip(each, now):
+            if reason := self._reason_to_skip(group, each, now):
                 self._admitted.pop((each.client, each.number), None)
                 if call.members:
                     call.members.remove(each)
                 return Skip(each, reason)
+        self._start_run(group, call, now)
         return None
 
     def cancel(self, client: bytes, number: int, is_implicit: bool = False) -> ActorCall | None:
@@ -419,6 +431,8 @@ class Mailbox:
         if call is None or call.is_answered or call.must_finish:
             return None
         self._callers.early_cancels.pop((client, number), None)
+        if is_implicit and call.run is not None:
+            call.run.due_at = -inf  # The deadline of another node comes sooner than its copy here.
         if not (is_implicit and (call.outlives_caller or (call.is_cancelled and waiting is None))):
             call.is_cancelled, call.is_answered = True, waiting is not None
             call.is_revocable = is_implicit
@@ -642,7 +656,7 @@ class Mailbox:
             unanswered[client][number] = None
         return True
 
-    def _reason_to_skip(self, call: ActorCall, now: float) -> Reason | None:
+    def _reason_to_skip(self, group: Group, call: ActorCall, now: float) -> Reason | None:
         callers = self._callers
         if callers.early_cancels and (call.client, call.number) in callers.early_cancels:
             callers.early_cancels.pop((call.client, call.number), None)
@@ -651,16 +665,44 @@ class Mailbox:
             reason := callers.stamps[call.actor].admit(call.client, call.stamp, now)
         ):
             return reason
-        if deadline := call.deadline:
-            at = local_time(deadline, callers.node, call.since or now)
-            if now >= at + slack_of(deadline):
-                return Reason.EXPIRED
-        return Reason.CANCELLED if call.is_cancelled else None
+        return self._reason_of_deadline(group, call, now) or (
+            Reason.CANCELLED if call.is_cancelled else None
+        )
+
+    def _reason_of_deadline(self, group: Group, call: ActorCall, now: float) -> Reason | None:
+        if (request := self._request_of(call, now)) is None:
+            return None
+        if now >= request.due_at:
+            return Reason.EXPIRED
+        if group.shedder is None or call.must_finish or call.is_cancelled:
+            return None
+        return Reason.SHED if group.shedder.is_hopeless(request, now) else None
+
+    def _request_of(self, call: ActorCall, now: float) -> Request | None:
+        """Return None unless the call has a timeout of its own. It may be a one-way call."""
+        if not (deadline := call.deadline) or (slack_s := slack_of(deadline)) == inf:
+            return None
+        _origin, _at, timeout_s, *_slack = deadline
+        at = local_time(deadline, self._callers.node, call.since or now)
+        method = call.method if type(call.method) is str else call.target.name
+        return Request(method, at - timeout_s, at + slack_s)
+
+    def _start_run(self, group: Group, call: ActorCall, now: float) -> None:
+        """Time a call that starts. The oldest member with a deadline stands for a batch."""
+        for each in call.members or (call,):
+            if each.deadline and (request := self._request_of(each, now)):
+                group.shedder = group.shedder or Shedder()
+                call.run = group.shedder.start(request, now)
+                return
 
     def _start_waiting(self, group: Group, now: float) -> ActorCall | Skip:
         call = next(iter(group.waiting))
+        if call.members and group.shedder and group.shedder.is_backlog(call.since or now):
+            self._refill(group, call)
         # A journal may have logged the batch, which must then run as it is.
-        skip = self.recheck(call, now) if self.is_repeat is None else None
+        skip = self.recheck(group, call, now) if self.is_repeat is None else None
+        if self.is_repeat is not None:
+            self._start_run(group, call, now)
         if skip is None:
             group.running[call] = [*call.members] if call.members else ()
             group.started_at = now
@@ -669,6 +711,25 @@ class Mailbox:
         return skip or call
 
     # -- Batches ---------------------------------------------------------------------------------
+
+    def _would_leave_batch(self, group: Group, now: float) -> bool:
+        if self._batch_len or self._due_len or group.shedder is None:
+            return False
+        return self._reason_of_deadline(group, self.inbox[0], now) is not None
+
+    def _refill(self, group: Group, batch: ActorCall) -> None:
+        """Fill a batch from the following ones, because a smaller one may take just as long."""
+        assert self.policy_of is not None
+        assert batch.members
+        policy = self.policy_of(batch.members[0])
+        while policy and len(batch.members) < policy.batch_size:
+            following = next(islice(group.waiting, 1, None), None)
+            if not (following and following.members and following.method == batch.method):
+                return
+            batch.members.append(moved := following.members.pop(0))
+            self._admitted[moved.client, moved.number] = batch
+            if not following.members:
+                del group.waiting[following]
 
     def _is_due(self, policy: MethodPolicy | None, now: float) -> bool:
         """Return False if the first call of the inbox waits for its batch to fill."""
@@ -703,7 +764,9 @@ class Mailbox:
             return None
         members, keys = list[ActorCall](), set[Any]()
         while len(members) < self._due_len and self.is_new(call := inbox[0]):
-            if is_repeat and (self._reason_to_skip(call, now) or is_repeat(call, keys)):
+            if is_repeat and (
+                self._reason_to_skip(self.default, call, now) or is_repeat(call, keys)
+            ):
                 break
             self.admit(call)
             members.append(self.pop())

@@ -179,6 +179,8 @@ class EventReporter:
         self.usage: UsageMonitor | None = None
         """Set only in a worker. An embedding program's usage is not measured."""
         self._used: list[tuple[str, bool, Usage]] = []
+        self._shed = 0
+        """The calls that were shed since the last report. The runtime's lock guards it."""
         self.span = CoalescedSpan(self.record)
         """The main thread's span."""
 
@@ -194,6 +196,13 @@ class EventReporter:
             with runtime.lock:
                 for message in _error_messages(rows, left_out):
                     runtime.session.outbox.call(message)
+
+    def record_shed(self) -> None:
+        """Count a call that an overloaded actor has skipped (any thread)."""
+        with self._runtime.lock:
+            self._shed = count = self._shed + 1
+        if count == 1:
+            self._schedule_report()
 
     def record_usage(self, name: str, is_class: bool, used: Usage) -> None:
         """Queue the resource usage of a function or class for the next report."""
@@ -246,6 +255,10 @@ class EventReporter:
             notify(messages.Events(b"", TaskStats(usage=used[at : at + USAGE_ROWS_MAX])))
         for message in _error_messages(*self.errors.take()):
             notify(message)
+        if self._shed:
+            with self._runtime.lock:
+                shed, self._shed = self._shed, 0
+            notify(messages.Events(b"", TaskStats(calls_shed=shed)))
         if dropped or request_id is not None:
             missed = totals_by_function(self.buffer.missed())
             notify(messages.Events(b"", TaskStats(dropped, missed), request_id))

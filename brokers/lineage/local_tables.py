@@ -504,6 +504,7 @@ class LocalTables:
         if stats.errors:
             self.failures.add_errors(worker, pid, stats.errors, time.time())
         self.failures.dropped += stats.errors_dropped
+        self.function_stats.calls_shed += stats.calls_shed
         if dropped := stats.events_dropped:
             self.events_unsent += dropped
             self.events.record("events_dropped", time.time(), worker.hex(), pid, dropped)

@@ -74,6 +74,7 @@ def _status(node: Node, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
         "devices": device_rows.report(node),
         "scheduler": node.scheduler.statistics(),
         "actor_counts": actors,
+        "calls_shed": node.local_tables.function_stats.calls_shed,
         "object_counts": objects,
         "store": node.store.statistics(),
         "gcs": node.local_tables.statistics(),

@@ -36,6 +36,8 @@ class FunctionStats:
 
     def __init__(self) -> None:
         self.by_name: dict[tuple[str, bool], FunctionTotals] = {}
+        self.calls_shed = 0
+        """The calls that overloaded actors have skipped."""
 
     def add(self, name: str, is_method: bool, *, ran: int, failed: int, busy_s: float) -> None:
         """Add finished runs and their total time."""

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import zray
-from zray.state import ask
 from tests.waiting import wait_until
+from zray.state import ask
 
 
 def get(refs):

@@ -3,6 +3,7 @@
 from tests.mutants.fault import Fault
 
 _HOT_KEYS = "tests/cluster/test_hot_keys.py::"
+_SHEDDING = "tests/actors/methods/test_load_shedding.py::"
 
 OVERLOAD = (
     Fault(
@@ -32,5 +33,26 @@ OVERLOAD = (
         "if (index := self._unadmitted) is None:",
         "if True:",
         "tests/actors/methods/test_mailbox.py::test_a_cancellation_scans_no_queue",
+    ),
+    Fault(
+        "overload: the shedding never ends",
+        "actors/methods/load_shedding.py",
+        "self._backlog_until = now",
+        "self._backlog_until = inf",
+        _SHEDDING + "test_the_shedding_ends_when_the_queue_has_emptied",
+    ),
+    Fault(
+        "overload: an outlier is the estimate",
+        "actors/methods/load_shedding.py",
+        "(len(timely) - 1) // 2]",
+        "-1]",
+        _SHEDDING + "test_a_burst_of_quick_calls_behind_outliers_loses_nothing",
+    ),
+    Fault(
+        "overload: a call that must finish is shed",
+        "actors/methods/mailbox.py",
+        "is None or call.must_finish or call.is_cancelled:",
+        "is None or call.is_cancelled:",
+        _SHEDDING + "test_some_calls_are_never_shed",
     ),
 )

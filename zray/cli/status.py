@@ -181,7 +181,10 @@ def _show(report: dict[str, Any]) -> None:
     if not is_remote:
         _show_resources(console, report)
         _show_load(console, report)
-    _show_usage(console, list(report["status_of"].values()) or [report])
+    statuses = list(report["status_of"].values()) or [report]
+    if shed := sum(each.get("calls_shed", 0) for each in statuses):  # Release 0.5 sheds none.
+        console.print(f"  calls shed: {shed}, which overloaded actors could not finish in time")
+    _show_usage(console, statuses)
     _show_devices(console, report["devices"])
     _show_groups(console, report["placement_groups"])
     _show_actors(console, report["actors"])

@@ -130,6 +130,7 @@ class TaskStats(Row):
     errors: Annotated[Sequence[ErrorRow], Meta(max_length=ERROR_KINDS_MAX)] = ()
     errors_dropped: Count = 0
     usage: Annotated[Sequence[tuple[_Name, bool, Usage]], Meta(max_length=USAGE_ROWS_MAX)] = ()
+    calls_shed: Count = 0
 
 
 # -- actors ----------------------------------------------------------------------------------------

@@ -1,0 +1,108 @@
+"""Load shedding: a state machine that skips the waiting calls that cannot finish in time.
+
+An overloaded FIFO queue always starts the call that is about to expire, so none finishes in time.
+
+Shedding begins when a call finishes too late. The *backlog* consists of the calls that were sent
+before the end of that call, or before the end of a later call of the backlog. It therefore ends
+when the queue has emptied, wherever its calls have waited, and a call that finds a free slot is
+never part of it. Such a call always runs, which also corrects a wrong estimate.
+
+The estimate is the median of a method's recent durations, without those that exceed the whole
+timeout. If deadlines interrupt the calls, it is the minimum, because a try then costs only the time
+that is left. At first, a call is shed only if it has less time left than that, because the queue
+may be a burst that drains by itself. A call of the backlog that was sent after the shedding began
+shows a standing queue (as in CoDel). Younger calls can take its slot, so it also needs a margin.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from math import inf
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from zray.protocol import knobs
+
+_SAMPLES = 15
+_REPLY_S = 0.005
+"""The time for which a reply may wait for a commit, or for other replies."""
+_METHODS_MAX = knobs.rebuilds(256, tiny=1)
+"""The number of methods whose durations are remembered. A forgotten one is measured again."""
+
+
+class Request(NamedTuple):
+    """A call with a deadline, on this process's clock."""
+
+    method: str
+    sent_at: float
+    due_at: float
+
+
+class Run(Struct):
+    """A call with a deadline that has started."""
+
+    shedder: Shedder
+    method: str
+    timeout_s: float
+    started_at: float
+    due_at: float
+    shedding_since: float | None
+    """The start of the shedding, if the call is part of the backlog."""
+
+
+class Shedder:
+    """The overload of one concurrency group, or of all keys of a shard."""
+
+    def __init__(self) -> None:
+        self._began_at = self._backlog_until = -inf
+        self._interrupts = False
+        self._durations_s: dict[str, deque[float]] = {}
+
+    def is_backlog(self, sent_at: float) -> bool:
+        return sent_at < self._backlog_until
+
+    def is_hopeless(self, request: Request, now: float) -> bool:
+        """Return whether a waiting call must be shed."""
+        if not self.is_backlog(request.sent_at):
+            return False
+        timeout_s = request.due_at - request.sent_at
+        needed_s = self._estimate_s(request.method, timeout_s)
+        if request.sent_at > self._began_at:  # The margin takes at most half of the spare time.
+            margin_s = needed_s if self._interrupts else needed_s + _REPLY_S
+            needed_s += min(margin_s, (timeout_s - needed_s) / 2)
+        return request.due_at - now < needed_s
+
+    def start(self, request: Request, now: float) -> Run:
+        since = self._began_at if self.is_backlog(request.sent_at) else None
+        timeout_s = request.due_at - request.sent_at
+        return Run(self, request.method, timeout_s, now, request.due_at, since)
+
+    def finish(self, run: Run, now: float, *, is_cut_short: bool) -> bool:
+        """Record the end of a run, and return whether the shedding goes on.
+
+        Args:
+            is_cut_short: whether it is a cancelled async call, whose duration is a lower bound.
+        """
+        took_s = now - run.started_at
+        self._interrupts |= is_cut_short
+        if not is_cut_short or took_s > self._estimate_s(run.method, run.timeout_s):
+            self._record(run.method, took_s)
+        if run.shedding_since is None and now < run.due_at:
+            return False
+        self._began_at = now if run.shedding_since is None else run.shedding_since
+        self._backlog_until = now
+        return True
+
+    def _estimate_s(self, method: str, timeout_s: float) -> float:
+        timely = sorted(each for each in self._durations_s.get(method, ()) if each < timeout_s)
+        return timely[0 if self._interrupts else (len(timely) - 1) // 2] if timely else 0.0
+
+    def _record(self, method: str, took_s: float) -> None:
+        if method not in self._durations_s:
+            if len(self._durations_s) >= _METHODS_MAX:  # A caller may send any name.
+                knobs.reached("_METHODS_MAX")
+                self._durations_s.clear()
+            # The zeros outvote the first runs, which are often slow.
+            self._durations_s[method] = deque([0.0] * _SAMPLES, _SAMPLES)
+        self._durations_s[method].append(took_s)
