@@ -1,4 +1,8 @@
-"""The run queue of a shard: its active keys, its turns, and the keys that may run next."""
+"""The run queue of a shard: its active keys, its turns, and the keys that may run next.
+
+Keys take turns (round robin). Those that only have due timers wait in a queue of their own, and the
+two queues share the shard's time equally. A live call thus waits for one timer, and not for all.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +51,14 @@ class RunQueue:
         self.spare_mailboxes: deque[Mailbox] = deque(maxlen=_SPARES_MAX)
         self.ready: OrderedDict[ActiveKey, None] = OrderedDict()
         """The keys that may be able to start a turn."""
+        self.timed: OrderedDict[ActiveKey, None] = OrderedDict()
+        """Those that have only timers to run."""
+        self.is_tick: Callable[[ActorCall], bool]
+        self.is_timed_turn = False
+        """Whether the last key has come from `timed`."""
+        self._timers_owed_s = 0.0
+        self._last_turn: tuple[float, int] | None = None
+        """While both queues have keys, its start, and the sign with which its time is owed."""
         self.urgent: dict[ActiveKey, None] = {}
         """The keys that another key may wait for, which go on during an exclusive wait."""
 
@@ -54,7 +66,12 @@ class RunQueue:
         self._fibers.hub.soon(self._run)
 
     def make_ready(self, key: ActiveKey) -> None:
-        self.ready[key] = None
+        inbox, is_tick = key.mailbox.inbox, self.is_tick
+        if inbox:
+            is_timed = is_tick(inbox[-1]) and is_tick(inbox[0])
+        else:
+            is_timed = bool(key.local) and is_tick(key.local[0].call)
+        (self.timed if is_timed else self.ready)[key] = None
         if self.interleaving.waits or key.last_awaited in self._open_calls.unfinished:
             self.urgent[key] = None
 
@@ -122,13 +139,14 @@ class RunQueue:
         self.urgent.update((active[each], None) for each in keys if each in active)
 
     def on_wait_ended(self) -> None:
-        if self._fibers.gated or self.ready:
+        if self._fibers.gated or self.ready or self.timed:
             if self.interleaving.waits:
                 self.urgent[next(reversed(self.interleaving.waits)).key] = None
             self.run_soon()
 
-    def next_key(self) -> ActiveKey | None:
+    def next_key(self, now: float) -> ActiveKey | None:
         """Remove and return a key that may be able to start or resume a turn."""
+        self.is_timed_turn = False
         if (interleaving := self.interleaving).waits and interleaving.is_exclusive:
             while self.urgent:
                 key, _none = self.urgent.popitem()
@@ -138,4 +156,22 @@ class RunQueue:
             return None
         if self._fibers.gated:
             return next(iter(self._fibers.gated))
+        if self.timed and self._is_turn_of_timers(now):
+            self.is_timed_turn = True
+            key, _none = self.timed.popitem(last=False)
+            if not self.timed:
+                self._timers_owed_s, self._last_turn = 0.0, None
+            return key
         return self.ready.popitem(last=False)[0] if self.ready else None
+
+    def _is_turn_of_timers(self, now: float) -> bool:
+        """Charge the last turn to its queue, and return whether the timers are behind."""
+        if not self.ready:
+            self._timers_owed_s, self._last_turn = 0.0, None
+            return True
+        if self._last_turn is not None:
+            started_at, sign = self._last_turn
+            self._timers_owed_s += sign * (now - started_at)
+        is_due = self._timers_owed_s > 0
+        self._last_turn = now, -1 if is_due else 1
+        return is_due

@@ -112,6 +112,7 @@ class ShardExecutor:
         self.timers = timers = KeyTimers(
             context.runtime, instance, store, fibers, parts.timers, self._add_local
         )
+        queue.is_tick = timers.is_tick
         self.watchdog = CommitWatchdog(context, parts.commits, self._commit_overdue)
         store.before_write = self.watchdog.reclaim
         of_turns = context, parts, store, queue, fibers, calls, blame, timers, self.watchdog
@@ -340,7 +341,7 @@ class ShardExecutor:
                 break
             if mailbox.inbox:
                 self._route(may_upgrade=False)
-            if (key := self.queue.next_key()) is None:
+            if (key := self.queue.next_key(now)) is None:
                 is_idle = not mailbox.inbox
                 if not is_idle:
                     self._route(may_upgrade=True)
@@ -349,8 +350,8 @@ class ShardExecutor:
                 fibers.open_gate(key)
             self._last_key = key
             self._start(key, now)
-            if is_gated and self.hub.loop is not None:
-                # Its task must take its step first, which may be exclusive again.
+            if (is_gated or self.queue.is_timed_turn) and self.hub.loop is not None:
+                # Its task must take its step first, which may be exclusive again, or slow.
                 self.queue.run_soon()
                 break
         self.queue.is_running = False
@@ -459,7 +460,7 @@ class ShardExecutor:
                     spares = self.queue.spare_mailboxes
                     key.mailbox = spares.pop() if spares else self._new_mailbox()
                 key.mailbox.put([call])
-                self.queue.ready[key] = None
+                (self.queue.timed if self.timers.is_tick(call) else self.queue.ready)[key] = None
                 if target.is_awaited or self.queue.interleaving.waits:
                     self.queue.mark_if_awaited(key, call)
                     self.queue.urgent[key] = None

@@ -102,7 +102,7 @@ class KeyTimers:
         self._window: list[bytes] = []
         """A heap of the unfired rows by due time below `_horizon`. Some may have been deleted."""
         self._horizon = b""
-        self.in_flight = TickWindow(runtime.session.actors.by_number)
+        self._in_flight = TickWindow(runtime.session.actors.by_number)
 
     def start(self) -> None:
         for timer_id, key in [*self._store.scan(DUE + _NEVER)]:
@@ -170,7 +170,7 @@ class KeyTimers:
         self, turn: Turn, activate: Callable[[Turn], object], timer_id: bytes, due: float
     ) -> None:
         """Make the call of a timer, unless that has changed since it came due."""
-        self.in_flight.on_turn(timer_id)
+        self._in_flight.on_turn(timer_id)
         key, row = turn.key, self._read(turn.key, timer_id)
         if row is None or row.due != due:
             return
@@ -201,7 +201,7 @@ class KeyTimers:
                 self.retry(turn, _FULL_RETRY_S)
             return
         timer.tick = number_of(result.id)
-        self.in_flight.on_tick(timer.tick)
+        self._in_flight.on_tick(timer.tick)
         if row.period_s is None:
             changes[timer] = result
 
@@ -274,6 +274,12 @@ class KeyTimers:
 
     # -- Outside of turns ------------------------------------------------------------------------
 
+    def is_tick(self, call: ActorCall) -> bool:
+        """Return whether a due timer of this shard has caused a call."""
+        if call.number in self._in_flight.ticks:
+            return call.client == self._runtime.session.process
+        return call.method == FIRE
+
     def is_due(self) -> bool:
         """Return whether a timer may be waiting for the hub (any thread)."""
         return any(
@@ -288,7 +294,7 @@ class KeyTimers:
         self._fire_due(is_poll=True)
 
     def _fire_due(self, *, is_poll: bool = False) -> None:
-        if not (room := self.in_flight.room(is_poll=is_poll)):
+        if not (room := self._in_flight.room(is_poll=is_poll)):
             self._hub.at(time.monotonic() + _FULL_RETRY_S, self._poll)
             return
         for _ in range(min(room, _FIRED_PER_RUN)):
@@ -304,7 +310,7 @@ class KeyTimers:
                 return
             index = heappop(self._window)
             if (key := self._store.read(DUE + index)) is not None:
-                self.in_flight.on_due(index[_TIME.size :])
+                self._in_flight.on_due(index[_TIME.size :])
                 self._queue(key, FIRE, index[_TIME.size :], due)
         knobs.reached("_FIRED_PER_RUN")
         self._wake_at(0.0)

@@ -240,7 +240,7 @@ class TurnWaits:
 
     def _has_other_work(self, waiting: Container[bytes]) -> bool:
         """Return whether any but these keys have something to do."""
-        keys = [*self._queue.ready.copy(), *self._fibers.gated.copy()]
+        keys = [*self._queue.ready.copy(), *self._queue.timed.copy(), *self._fibers.gated.copy()]
         keys += (turn.key for turn in self._queue.turns.copy())
         if self._hub.loop is not None:
             active = self._queue.keys.copy().values()

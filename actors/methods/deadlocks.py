@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from zray import errors
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.ids import ProcessId, task_number_of
 from zray.protocol.rows import Probe, Waiter
 from zray.serialization.exceptions import encode_exception
@@ -27,7 +27,10 @@ if TYPE_CHECKING:
     from .dispatcher import Dispatcher
 
 _TICK_S, _TICK_S_PER_CALL = 1.0, 0.001
-"""The interval of the search, which visits every running call."""
+"""The interval of the search, which visits every running call, and behind an old one every queued
+call too."""
+_QUEUE_S_MAX = knobs.tunes(30.0)
+"""The most that queued calls add to the interval."""
 
 
 class Deadlocks:
@@ -58,10 +61,12 @@ class Deadlocks:
         self._passed.clear()
         if not (holders := [*self._running()]):
             return
-        self.watch(_TICK_S + _TICK_S_PER_CALL * len(holders))
         old = {each.execution for each in holders if _is_old(each, now)}
+        waiting = self._dispatcher.waiting_calls() if old else []
+        queue_s = min(_TICK_S_PER_CALL * len(waiting), _QUEUE_S_MAX)
+        self.watch(_TICK_S + _TICK_S_PER_CALL * len(holders) + queue_s)
         if old:
-            queued = (each for each in self._dispatcher.waiting_calls() if self._may_fail(each))
+            queued = filter(self._may_fail, waiting)
             ahead = {each.execution: each for call in queued for each in self._blockers(call)}
             self._send([(holder, ()) for running, holder in ahead.items() if running in old])
 

@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from threading import Thread, get_ident
 
 from zray import errors
@@ -464,6 +465,14 @@ class Dispatcher:
             self.callers.early_cancels.pop((client, number), None)
             self.calls.reply_cancelled(queued)
             context.runtime.sender.flush()
+
+    def answer_overtaken(self, deliveries: list[Delivery]) -> None:
+        """Cancel the new calls whose cancellations came first, which need no turn (I/O thread)."""
+        for call in chain.from_iterable(deliveries):
+            if (call.client, call.number) in self.callers.early_cancels:
+                instance = self._incarnations.current.get(call.actor)
+                if instance is not None and instance.mailbox.is_new(call):
+                    self.cancel(call.client, call.number, recursive=False, is_implicit=True)
 
     def cancel_own(self, actor: bytes, number: int) -> bool:
         """Cancel a call of this process to its own actor. Return True if it will never start."""
