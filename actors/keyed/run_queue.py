@@ -54,8 +54,6 @@ class RunQueue:
         self.timed: OrderedDict[ActiveKey, None] = OrderedDict()
         """Those that have only timers to run."""
         self.is_tick: Callable[[ActorCall], bool]
-        self.is_timed_turn = False
-        """Whether the last key has come from `timed`."""
         self._timers_owed_s = 0.0
         self._last_turn: tuple[float, int] | None = None
         """While both queues have keys, its start, and the sign with which its time is owed."""
@@ -146,7 +144,6 @@ class RunQueue:
 
     def next_key(self, now: float) -> ActiveKey | None:
         """Remove and return a key that may be able to start or resume a turn."""
-        self.is_timed_turn = False
         if (interleaving := self.interleaving).waits and interleaving.is_exclusive:
             while self.urgent:
                 key, _none = self.urgent.popitem()
@@ -157,7 +154,6 @@ class RunQueue:
         if self._fibers.gated:
             return next(iter(self._fibers.gated))
         if self.timed and self._is_turn_of_timers(now):
-            self.is_timed_turn = True
             key, _none = self.timed.popitem(last=False)
             if not self.timed:
                 self._timers_owed_s, self._last_turn = 0.0, None

@@ -350,8 +350,8 @@ class ShardExecutor:
                 fibers.open_gate(key)
             self._last_key = key
             self._start(key, now)
-            if (is_gated or self.queue.is_timed_turn) and self.hub.loop is not None:
-                # Its task must take its step first, which may be exclusive again, or slow.
+            if (is_gated or self.queue.timed) and self.hub.loop is not None:
+                # Its task must take its step first: it may be exclusive again, and its time counts.
                 self.queue.run_soon()
                 break
         self.queue.is_running = False
