@@ -95,7 +95,8 @@ class Claims:
             has_memory = not (state.checks_memory or key.throttle) or feasibility.memory_allows(key)
             needs = self._still_needed(key, key.amounts)
             claim = self._claim(key, key.env, needs, needs)
-            task_class = state.queues.by_key[key][0].task_class
+            work = state.queues.by_key[key][0]
+            task_class, claim.stage = work.task_class, work.stage
             claim.count = state.queues.counts[key] if has_memory else 0
             claim.is_recovery, claim.is_nested = key.is_recovery, task_class.client in state.workers
             claim.task_s = task_class.estimate_us / 1e6 if task_class.is_measured else inf

@@ -67,6 +67,8 @@ class Claim(Struct, eq=False):
     is_recovery: bool = False
     is_nested: bool = False
     """A worker has submitted the tasks, and may be waiting for them."""
+    stage: int = 0
+    """Within a job, consumers of stored results go before earlier stages (queues.py)."""
     is_yielding: bool = False
     """The work would shut out tasks of its own job, so it takes only what they leave."""
     is_stalled: bool = False
@@ -127,7 +129,9 @@ class Allotment:
         self.starts: dict[Hashable, int] = {}
         """How often each claim may start now, by name."""
         queues: dict[Account, deque[Claim]] = {}
-        for claim in sorted(claims, key=lambda c: (c.precedence, not c.is_recovery, c.turn)):
+        for claim in sorted(
+            claims, key=lambda c: (c.precedence, not c.is_recovery, -c.stage, c.turn)
+        ):
             self.starts[claim.name] = 0
             queues.setdefault(claim.account, deque()).append(claim)
         self._held = holders.by_account() if len(queues) > 1 else None
@@ -177,7 +181,8 @@ class Allotment:
 
     def _holds_back(self, first: Claim, later: Claim) -> bool:
         """Return whether a claim that does not fit reserves what a later one would take."""
-        if not first.is_urgent and (first.job == later.job or first.passed_share < 1):
+        is_due = first.is_urgent or (first.job != later.job and first.passed_share >= 1)
+        if not (is_due or (first.job == later.job and first.stage > later.stage)):
             return False
         left, holders = self._left, self._holders
         if not any(
@@ -194,7 +199,7 @@ class Allotment:
         may_be_awaited = later.is_nested or later.is_recovery
         if may_be_awaited and not holders.fits_without_parents(first.needs, first.parts):
             return False
-        first.is_reserving = True
+        first.is_reserving |= is_due  # A stage gives no precedence over other jobs.
         return True
 
     def _awaited(self, claim: Claim) -> dict[str, float]:

@@ -1,8 +1,11 @@
 """The scheduler's task queues: one queue of ranges for each scheduling key.
 
-Nested tasks (those submitted by another task) go to the front. Otherwise a hundred tasks that each
-wait for ten children would all start first and need a hundred workers. After 16 nested ranges other
-work gets a turn.
+Two kinds of tasks have priority, and after 16 ranges other work gets a turn:
+
+- Nested tasks (those submitted by another task) go to the front. Otherwise a hundred tasks that
+  each wait for ten children would all start first and need a hundred workers.
+- Consumers of stored results come next, with the later stages of a chain first. Otherwise all
+  producers would run first, and their results would be spilled. Each stage is a FIFO queue.
 
 The queues also remember the cancellation of a task that they do not contain, because its batch may
 still be in transit, or may be stolen back from a worker.
@@ -10,6 +13,7 @@ still be in transit, or may be stolen back from a worker.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import takewhile
@@ -30,8 +34,10 @@ _IN_TRANSIT_S = 60.0
 _NESTED_SCAN_MAX = knobs.tunes(16)
 """The number of nested ranges at the front to search for an insertion point. A task that submits
 more gets no priority for the rest."""
-_NESTED_TURNS_MAX = knobs.tunes(16)
-"""The number of nested ranges that are dispatched before other work gets a turn."""
+_PRIORITY_TURNS_MAX = knobs.tunes(16)
+"""The number of ranges with priority that are dispatched before other work gets a turn."""
+STAGE_MAX = knobs.tunes(4, tiny=1)
+"""The later stages of a chain share one priority, so that long chains advance side by side."""
 
 
 class TaskQueues:
@@ -52,9 +58,9 @@ class TaskQueues:
         """Counts how often an idle worker has been given queued work."""
         self._has_recovery_key = False
         """Whether any queue has a recovery key."""
-        self._nested_turns: dict[SchedulingKey, int] = {}
-        """For each queue with nested tasks, the number of ranges dispatched since other work had a
-        turn."""
+        self._turns: dict[SchedulingKey, int] = {}
+        """For each queue with priority tasks, the number of ranges dispatched since other work had
+        a turn."""
 
     def waiting_keys(self) -> list[SchedulingKey]:
         """Return the keys with queued tasks in round-robin order, with recovery work first."""
@@ -108,10 +114,12 @@ class TaskQueues:
             queue.append(work)
             if self.shortlist is not None:
                 self.shortlist.add(key)
-        elif work.nested and not front:
-            queue.insert(_index_after_nested(queue, work.task_class.client, len(queue)), work)
         elif front:
-            queue.insert(0 if work.nested else _index_after_nested(queue, None, 0), work)
+            queue.insert(0 if work.nested else _index_after_nested(queue, None) or 0, work)
+        elif work.nested and (at := _index_after_nested(queue, work)) is not None:
+            queue.insert(at, work)
+        elif work.stage:
+            queue.insert(_index_after_peers(queue, work), work)
         else:
             queue.append(work)
         self.counts[key] += work.high - work.low
@@ -126,28 +134,33 @@ class TaskQueues:
         """Update the counts after a range has left its queue for a worker."""
         self.counts[key] -= part.high - part.low
         self.task_count -= part.high - part.low
-        if part.nested or (self._nested_turns and key in self._nested_turns):
-            self._nested_turns[key] = (self._nested_turns.get(key, 0) + 1) % (_NESTED_TURNS_MAX + 2)
+        if part.nested or part.stage or (self._turns and key in self._turns):
+            self._turns[key] = (self._turns.get(key, 0) + 1) % (_PRIORITY_TURNS_MAX + 2)
 
     def promote_starved(self, key: SchedulingKey) -> None:
-        """Prevent starvation: move other work to the front once nested tasks have had their turns.
+        """Prevent starvation: move other work to the front after the turns of priority tasks.
 
-        The first extra turn goes to a task that is not nested, and the second to the oldest nested
-        task. Otherwise a task that submits without end would hold up the children that another task
-        waits for.
+        The first extra turn goes to a task without priority, and the second to the oldest task that
+        has one. Otherwise a task that submits without end would hold up the children that another
+        task waits for, and a late stage would hold up an earlier one.
         """
-        turn = self._nested_turns.get(key, 0)
-        if turn < _NESTED_TURNS_MAX:
+        turn = self._turns.get(key, 0)
+        if turn < _PRIORITY_TURNS_MAX:
             return
         queue = self.by_key[key]
-        nested = list(takewhile(lambda work: work.nested, queue))
-        at = len(nested)
-        if at == len(queue) or turn > _NESTED_TURNS_MAX:
-            at = min(range(at), key=lambda each: nested[each].submitted_at)
+        times = dict(enumerate(w.submitted_at for w in takewhile(lambda w: w.nested, queue)))
+        at = len(times)
+        while at < len(queue) and queue[at].stage:
+            times[at] = queue[at].submitted_at
+            at = _index_after_peers(queue, queue[at], at + 1)
+        if at == len(queue) or turn > _PRIORITY_TURNS_MAX:
+            at = min(times, key=times.__getitem__)
         work = queue[at]
-        if work.high - work.low > 1:
-            queue.appendleft(work.head(work.low + 1))
-            work.low += 1
+        # A turn of one short task would be no share beside whole ranges.
+        count = 1 if work.one_at_a_time else work.task_class.min_dispatch_count(is_local=False) or 1
+        if work.high - work.low > count:
+            queue.appendleft(work.head(work.low + count))
+            work.low += count
         else:
             del queue[at]
             queue.appendleft(work)
@@ -230,7 +243,7 @@ class TaskQueues:
         for key in filter(predicate, empty):
             del self.by_key[key]
             del self.counts[key]
-            self._nested_turns.pop(key, None)
+            self._turns.pop(key, None)
             if self.shortlist is not None:
                 self.shortlist.discard(key)
         self._has_recovery_key = any(key.is_recovery for key in self.by_key)
@@ -248,19 +261,32 @@ class TaskQueues:
             assert all(work.low < work.high <= work.count for work in queue)
 
 
-def _index_after_nested(queue: deque[Range], client: bytes | None, default: int) -> int:
-    """Return the index after the nested ranges at the front of a non-empty queue.
+def _index_after_nested(queue: deque[Range], new: Range | None) -> int | None:
+    """Return the index after the nested ranges at the front, or None if they are too many.
 
     Args:
-        client: skip only the ranges that this worker submitted; None skips all nested ranges.
-        default: the result if there are more than _NESTED_SCAN_MAX such ranges.
+        new: skip only the ranges of this range's submitter that have at least its stage.
     """
     for at, work in enumerate(queue):
-        if not work.nested or client not in (None, work.task_class.client):
+        if not work.nested:
+            return at
+        if new and (work.task_class.client != new.task_class.client or work.stage < new.stage):
             return at
         if at >= _NESTED_SCAN_MAX:
-            return default
+            return None
     return len(queue)
+
+
+def _index_after_peers(queue: deque[Range], work: Range, low: int = 0) -> int:
+    """Return the index after the ranges with at least this priority, by binary search.
+
+    Retries and extra turns disturb the order at the front, which can only move a range forward.
+    """
+    return bisect_right(queue, _rank(work), low, key=_rank)
+
+
+def _rank(work: Range) -> tuple[bool, int]:
+    return not work.nested, -work.stage
 
 
 def missing_ranges(

@@ -72,7 +72,7 @@ from .kept_grants import KeptGrant, KeptGrants
 from .load_failures import LoadRetries, avoid_nodes
 from .oom_policy import OomPolicy
 from .pipelining import Pipelining
-from .queues import missing_ranges
+from .queues import STAGE_MAX, missing_ranges
 from .remote_grants import RemoteGrants
 from .retries import TaskRetries
 from .speculation import Speculation
@@ -253,6 +253,7 @@ class Scheduler:
             ) or work.scheduling_key.throttle == TRIAL
             work.submitted_at = self.state.now
             work.nested = nested
+            work.stage = min(row.stage, STAGE_MAX)
             work.record = record + at if record >= 0 else -1
             if at in inputs:
                 self.spillback.place_near_inputs(work, inputs[at], self.state.now)
@@ -619,7 +620,7 @@ class Scheduler:
             queue = self.queues.by_key[key]
             served = False
             while queue:
-                if queue[0].nested:
+                if queue[0].nested or queue[0].stage:
                     self.queues.promote_starved(key)
                 worker = self._pick_worker(key)
                 if worker is None:

@@ -79,6 +79,8 @@ _WORKER_START_S = 5.0
 _STARVED_S = 0.25
 """Work that has waited this long for a preferred node may run on any node. Work that has waited
 this long here no longer prefers this node."""
+_CONSUMERS_TERM_S = 16 * _STARVED_S
+"""Waiting consumers take the workers of earlier stages, except at the start of each such period."""
 _SECOND_CHOICE_S = 1.0
 """After this long, work waits at one more node, because the first may have long tasks."""
 _RECOVERY_WAIT_S = 2.0
@@ -127,6 +129,8 @@ class _Demand(Struct):
     """That of an actor."""
     must_leave: bool = False
     """Waiting for a local worker is futile, so node selection skips this node."""
+    stage: int = 0
+    """The lowest stage of the queued tasks (queues.py)."""
 
     @property
     def name(self) -> SchedulingKey | bytes:
@@ -184,6 +188,8 @@ class Spillback:
         self._partitioned: set[bytes] = set()
         """The partitioned nodes that queued work may be waiting for."""
         self._waiting_since: dict[SchedulingKey | bytes, float] = {}
+        self._yielding: dict[Hashable, float] = {}
+        """Until when each key that has given workers up for consumers must not ask for them."""
         self._next_request = 1
         self._spread_counter = 0
         self._whole_batches = 0
@@ -491,6 +497,7 @@ class Spillback:
             return
         self.load_report(now)
         self._return_unneeded(demands)
+        demands = self._serve_consumers(demands, now)
         expected = Counter(
             each.demand.name
             for each in self.requests.values()
@@ -503,6 +510,44 @@ class Spillback:
                 if (kind := (demand.kind, demand.key.where)) not in queued:
                     self._queue_at_busy_nodes(demand, count, now)
                 queued.add(kind)
+
+    def _serve_consumers(self, demands: list[_Demand], now: float) -> list[_Demand]:
+        """Return remote workers for consumers under other keys; return the demands that remain.
+
+        A remote worker stays with its key while that has tasks, so the priority in this node's
+        scheduling pass does not reach it.
+        """
+        yielding = self._yielding = {key: at for key, at in self._yielding.items() if now < at}
+        for demand in demands:
+            waited_s = now - self._waiting_since[demand.name]
+            if demand.stage and waited_s % _CONSUMERS_TERM_S > _STARVED_S:
+                for worker in self._producers_in_the_way(demand):
+                    yielding[worker.scheduling_key] = now + _STARVED_S
+                    self._withdraw(lambda each: each.name in yielding)
+                    self.on_revoke(worker.process)
+        return [demand for demand in demands if demand.name not in yielding]
+
+    def _producers_in_the_way(self, demand: _Demand) -> list[WorkerState]:
+        """Return the remote workers of earlier stages without which the demand would fit."""
+        queues, needs, count = self._state.queues.by_key, Counter(demand.placement), demand.count
+        request = demand.key.where.request(demand.placement)
+        rows = {n: row for n, row in self.nodes.items() if request.may_run_on(self.table, n)}
+        free = {node: Counter(row.available) for node, row in rows.items()}
+        held: dict[bytes, list[WorkerState]] = {}
+        found: list[WorkerState] = []
+        for worker in self.remote_workers.values():
+            key, node = worker.scheduling_key, worker.grantor or b""
+            if not (count and key and node in free and key.env == demand.key.env):
+                continue
+            is_earlier = queues.get(key) and queues[key][0].stage < demand.stage
+            if is_earlier and not worker.blocked and key.amounts.keys() & (needs - free[node]):
+                held.setdefault(node, []).append(worker)
+                free[node].update(key.amounts)
+                if not needs - free[node]:
+                    free[node].subtract(needs)
+                    found += held.pop(node)
+                    count -= 1
+        return found
 
     def _has_room(self, node: bytes, demand: _Demand) -> bool:
         return node in self.table.rows and self.table.fits_now(node, demand.placement)
@@ -533,6 +578,7 @@ class Spillback:
                     may_run_here = False
                 demand = _Demand(key, key.amounts, self._useful_workers(key, now), may_run_here)
                 demand.must_leave = _must_leave(key.is_recovery, cpu_frees_soon, waited_s)
+                demand.stage = state.queues.by_key[key][-1].stage
                 demands.append(demand)
         for request in state.worker_requests:
             if request.is_remote:
@@ -549,7 +595,7 @@ class Spillback:
                 demands.append(wanted)
         for key in starved:
             self._drop_preferences(key)
-        demands.sort(key=lambda demand: not demand.key.is_recovery)
+        demands.sort(key=lambda demand: (not demand.key.is_recovery, -demand.stage))
         if starved or dropped_preferences:
             # They may fit on this node, and no other event is certain to trigger a pass.
             self._schedule()
@@ -733,6 +779,13 @@ class Spillback:
             )
         )
 
+    def _withdraw(self, predicate: Callable[[_Demand], bool]) -> None:
+        """Withdraw the standing requests whose demands match the predicate."""
+        for number, request in list(self.requests.items()):
+            if request.is_waiting and predicate(request.demand):
+                del self.requests[number]
+                self._state.commands.append(WithdrawRequest(request.node, number))
+
     def _is_wanted(self, demand: _Demand) -> bool:
         if demand.request is None:
             return bool(self._state.queues.counts.get(demand.key))
@@ -846,10 +899,7 @@ class Spillback:
     def sweep(self, now: float) -> None:
         """Update the windows, the load table and the standing requests, a few times a second."""
         self.table.expire_sent(now)
-        for number, request in list(self.requests.items()):
-            if request.is_waiting and not self._is_wanted(request.demand):
-                del self.requests[number]
-                self._state.commands.append(WithdrawRequest(request.node, number))
+        self._withdraw(lambda demand: not self._is_wanted(demand))
         workers = [each for each in self.remote_workers.values() if each.pooled]
         nodes = Counter(each.grantor or b"" for each in workers)
         measured = {node: self.round_trip_s(node) for node in nodes}

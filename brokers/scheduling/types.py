@@ -221,6 +221,7 @@ class Range:
         "record",
         "retries",
         "scheduling_key",
+        "stage",
         "submitted_at",
         "task_class",
     )
@@ -258,6 +259,8 @@ class Range:
         """The position of the batch in its job's lineage log, or -1."""
         self.nested = False
         """A task submitted the batch, and may block its worker until these tasks have run."""
+        self.stage = 0
+        """The tasks' priority as consumers of stored results (queues.py), or 0."""
         self.near = b""
         """The node with most of the tasks' inputs, whose workers they prefer, or b""."""
         self.passed = 0
@@ -312,6 +315,7 @@ class Range:
         part.record = self.record
         part.submitted_at = self.submitted_at
         part.nested = self.nested
+        part.stage = self.stage
         part.near = self.near
         return part
 

@@ -23,6 +23,7 @@ from tests.mutants.retried_calls import RETRIED_CALLS
 from tests.mutants.sharing import SHARING
 from tests.mutants.simulated import SIMULATED
 from tests.mutants.steps import STEPS
+from tests.mutants.stored_backlog import STORED_BACKLOG
 from tests.mutants.submission import SUBMISSION
 from tests.mutants.timer_commits import TIMER_COMMITS
 from tests.mutants.toolkit import TOOLKIT
@@ -282,6 +283,7 @@ FAULTS = (
     *VOTERS,
     *SHORT_WAYS,
     *SIMULATED,
+    *STORED_BACKLOG,
     *SUBMISSION,
     *TOOLKIT,
     *VALUES,

@@ -13,14 +13,14 @@ SHARING = (
     Fault(
         "sharing: nothing is reserved",
         "brokers/scheduling/fair_share.py",
-        "if not first.is_urgent and (first.job == later.job or first.passed_share < 1):",
+        "if not (is_due or (first.job == later.job and first.stage > later.stage)):",
         "if True:",
         "tests/brokers/scheduling/test_fair_share.py -k bounded",
     ),
     Fault(
         "sharing: a job that is alone always reserves",
         "brokers/scheduling/fair_share.py",
-        "if not first.is_urgent and (first.job == later.job or first.passed_share < 1):",
+        "if not (is_due or (first.job == later.job and first.stage > later.stage)):",
         "if False:",
         "tests/brokers/scheduling/test_fair_share.py -k alone",
     ),
@@ -118,8 +118,8 @@ SHARING = (
     Fault(
         "sharing: a request reserves at once",
         "brokers/scheduling/fair_share.py",
-        "first.passed_share < 1",
-        "False",
+        "first.passed_share >= 1",
+        "True",
         "tests/sim/test_sharing.py -k each_other",
     ),
     Fault(

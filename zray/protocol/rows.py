@@ -57,7 +57,8 @@ def check_range(low: int, high: int) -> None:
 class Batch(Row):
     """The items [low, high) of `count` tasks that are numbered from `first`.
 
-    mode is 1 for a map. inputs has the large arguments that are on other nodes.
+    mode is 1 for a map. inputs has the large arguments that are on other nodes. stage is 0
+    unless the tasks consume stored results, and grows along a chain of tasks.
     """
 
     class_no: Count
@@ -68,6 +69,7 @@ class Batch(Row):
     mode: Annotated[int, Meta(ge=0, le=1)]
     retries: CountOrMinusOne
     inputs: Sequence[ObjectId] = ()
+    stage: Count = 0
 
     def __post_init__(self) -> None:
         if not self.low < self.high <= self.count:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from zray.protocol.arguments import calls_in, task_name
 from zray.protocol.ids import ObjectId, ProcessId
@@ -24,6 +25,18 @@ _QUICK_US = 2 * WORKER_BACKLOG_US / BATCH_TASKS_MAX
 """A full batch of tasks this short is still only one or two ranges for the scheduler."""
 
 SchedulingKey = tuple[tuple[str, int | str], ...]
+
+
+class Inputs(NamedTuple):
+    """What the scheduler learns about the stored arguments of a task."""
+
+    remote: Sequence[ObjectId] = ()
+    """The stored arguments, if at least one of them is not in this node's memory."""
+    stage: int = 0
+    """See Batch."""
+
+
+NO_INPUTS = Inputs()
 
 
 class TaskClass:
@@ -78,7 +91,7 @@ class TaskClass:
         self.open_first = 0
         self.open_bytes = 0
         self.open_keepalive: list[object] = []
-        self.open_inputs: Sequence[ObjectId] = ()
+        self.open_inputs = NO_INPUTS
         """The TaskBatch.inputs of the open batch."""
         self.keepalive: object = None
 
@@ -137,8 +150,7 @@ class TaskBatch:
         self.target: ProcessId | None = None
         self.sent = False
         """Whether the batch has been put into the outbox."""
-        self.inputs: Sequence[ObjectId] = ()
-        """The stored arguments, if at least one of them is not in this node's memory."""
+        self.inputs = NO_INPUTS
         self.resent: dict[int, int] = {}
         """The number of resubmissions of each item that has had any."""
         self.values: list[tuple[int, int, bytes]] | None = None

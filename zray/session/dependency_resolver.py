@@ -9,6 +9,11 @@ dependency. Such a task usually calls get(), and if it started at once it would 
 the node would fork another. So it waits here while the values keep arriving, and takes the small
 ones along. It leaves without them if they are late.
 
+A task that consumes a stored result has a *stage*, which gives it priority over the tasks that
+produce more (brokers/scheduling/queues.py). A task is a consumer if it has waited for its
+arguments, or if it is the first to take a result. The many tasks that share an existing object,
+such as a model's weights, would free nothing by running early, so they keep their place.
+
 An asynchronous exception may interrupt any method. Each step can therefore be repeated, and a call
 forgets a dependency only after it has acted on it. All methods need the session's lock.
 """
@@ -22,14 +27,14 @@ from typing import NamedTuple
 from zray.interrupts.atomic import atomically
 from zray.protocol import knobs, outcome
 from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, Entry, Position, sole_argument
-from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number, task_number_of
+from zray.protocol.ids import TASK_NUMBER_MAX, return_number, task_number_of
 from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
 from zray.protocol.method_names import MethodField
 from zray.protocol.packing import pack_bytes
 from zray.protocol.purposes import Purpose
 
 from .actor_submitter import ActorSubmitter
-from .batches import MODE_MAP, TaskBatch, TaskClass
+from .batches import MODE_MAP, NO_INPUTS, Inputs, TaskBatch, TaskClass
 from .reference_counter import ReferenceCounter, RefKey
 from .routes import ActorRoute
 from .task_submitter import TaskSubmitter
@@ -129,7 +134,8 @@ class WaitingTask:
         """Submit the task, unless it was cancelled."""
         resolver, number = self.resolver, self.number
         if number in resolver.tasks:
-            ready = self.task_class, arguments, self.keepalive, remote_inputs(self.record)
+            inputs = _inputs_of(self.record, self.depth + 1)
+            ready = self.task_class, arguments, self.keepalive, inputs
             add = partial(resolver.submitter.ready.__setitem__, number, ready)
             atomically(add, partial(resolver.tasks.pop, number))
 
@@ -178,12 +184,15 @@ class WaitingActorCall:
 Waiting = WaitingCall | WaitingTask | WaitingActorCall
 
 
-def remote_inputs(record: ArgumentRecord) -> Sequence[ObjectId]:
-    """Return the stored arguments if any is not on this node: the scheduler weighs locality."""
-    for _object_id, location in record.entries.values():
+def _inputs_of(record: ArgumentRecord, stage: int) -> Inputs:
+    """Return a task's inputs. It has the stage only if it takes a reference to a stored value."""
+    inputs = NO_INPUTS
+    for object_id, location in record.entries.values():
         if location == outcome.REMOTE_OUTCOME:
-            return list(record.stored())
-    return ()
+            return Inputs(list(record.stored()), stage)
+        if stage and object_id and location[0] in (outcome.STORED, outcome.REMOTE):
+            inputs = Inputs((), stage)
+    return inputs
 
 
 def _is_plain_call(record: ArgumentRecord, result: bytes) -> bool:
@@ -269,9 +278,10 @@ class DependencyResolver:
     ) -> int:
         """Submit a task now or after its dependencies; return its number."""
         soft = self._soft_dependencies(record) if record.nested and not ref_args else None
+        stage = int(self._takes_new_result(ref_args)) if ref_args else 0
         if not soft and self.resolve_now(record, ref_args):
             return self.submitter.submit(
-                task_class, record.pack(), keepalive or None, remote_inputs(record)
+                task_class, record.pack(), keepalive or None, _inputs_of(record, stage)
             )
         task = WaitingTask(self, task_class, record, soft or ref_args, keepalive)
         if soft:
@@ -279,6 +289,10 @@ class DependencyResolver:
         self.tasks[task.number] = task
         self.add(task)
         return task.number
+
+    def _takes_new_result(self, ref_args: RefArgs) -> bool:
+        """Return whether an argument is a stored result that no earlier call has taken."""
+        return not self.references.attempts.keys().isdisjoint(ref_args)
 
     def add_actor_call(
         self,
@@ -294,9 +308,13 @@ class DependencyResolver:
     def submit_map(self, batch: TaskBatch, calls: Sequence[tuple[ArgumentRecord, RefArgs]]) -> None:
         """Submit a batch of a map after the references among its items have resolved."""
         packed = [b"" if ref_args else record.pack() for record, ref_args in calls]
+        taken: RefArgs = {key: [] for _record, ref_args in calls for key in ref_args}
+        stage = int(self._takes_new_result(taken) or not taken.keys() <= self._results.keys())
 
         def complete(index: int, arguments: bytes) -> None:
             packed[index] = arguments
+            if _inputs_of(calls[index][0], stage).stage:
+                batch.inputs = Inputs(stage=stage)
             if all(packed) and not batch.sent:
                 batch.payload = packed[0] if batch.mode == MODE_MAP else pack_bytes(packed)
                 self.submitter.submit_batch(batch)

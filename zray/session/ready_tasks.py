@@ -7,22 +7,21 @@ interrupted flush can be repeated.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from itertools import repeat
 
 from zray.interrupts.atomic import run_all
 from zray.protocol import knobs
-from zray.protocol.ids import ObjectId
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX
 
-from .batches import TaskClass
+from .batches import Inputs, TaskClass
 
 _DEPTHS = knobs.tunes(16, tiny=2)
 """The dependency depths that get separate blocks. A chain of thousands would gain nothing."""
 
 
-ReadyTask = tuple[TaskClass, bytes, object, Sequence[ObjectId]]
-"""A resolved task: its class, arguments, keepalive references and remote inputs."""
+ReadyTask = tuple[TaskClass, bytes, object, Inputs]
+"""A resolved task: its class, arguments, keepalive references and stored inputs."""
 
 
 class ReadyTasks(dict[int, ReadyTask]):

@@ -18,13 +18,13 @@ import msgpack
 from zray.errors import RemoteProtocolError, UserError
 from zray.interrupts.atomic import atomically
 from zray.protocol import knobs, messages
-from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, ProcessId, return_number, task_number_of
+from zray.protocol.ids import TASK_NUMBER_MAX, ProcessId, return_number, task_number_of
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORKER_WAKEUP_US
 from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.rows import Batch
 from zray.protocol.specs import TaskSpec
 
-from .batches import MODE_CALLS, TaskBatch, TaskClass
+from .batches import MODE_CALLS, NO_INPUTS, Inputs, TaskBatch, TaskClass
 from .outbox import Outbox
 from .ready_tasks import ReadyTasks, TaskNumberBlocks
 from .reference_counter import ReferenceCounter, RefKey
@@ -97,11 +97,11 @@ class TaskSubmitter:
         task_class: TaskClass,
         arguments: bytes,
         keepalive: object,
-        inputs: Sequence[ObjectId] = (),
+        inputs: Inputs = NO_INPUTS,
     ) -> int:
         """Add a task to the open batch of its class and return its number."""
         calls = task_class.open_calls
-        if inputs != task_class.open_inputs:
+        if inputs is not task_class.open_inputs and inputs != task_class.open_inputs:
             if calls:
                 self._close(task_class)
                 calls = task_class.open_calls
@@ -215,7 +215,7 @@ class TaskSubmitter:
         first: int,
         calls: Sequence[bytes],
         keepalive: list[object],
-        inputs: Sequence[ObjectId],
+        inputs: Inputs,
         closed: Callable[[], None],
     ) -> None:
         """Split tasks into batches for leased workers, or send them to the node as one.
@@ -225,7 +225,7 @@ class TaskSubmitter:
         """
         sizes: list[int] = []
         # A task with remote inputs should run near them, which the node decides.
-        if task_class.may_lease and not inputs:
+        if task_class.may_lease and not inputs.remote:
             sizes = self.leases.plan(task_class, len(calls))
         else:
             self.leases.bypassed(task_class, len(calls))
@@ -240,6 +240,7 @@ class TaskSubmitter:
         for size, end in zip(sizes, accumulate(sizes), strict=True):
             number, payload = first + end - size, pack_bytes(calls[end - size : end])
             batches[number] = TaskBatch(task_class, number, size, MODE_CALLS, payload, keepalive)
+            batches[number].inputs = inputs
         self.batches.update(batches)
         closed()
         for batch in batches.values():
@@ -472,6 +473,7 @@ class TaskSubmitter:
                 packb(calls[low:]),
                 batch.keepalive,
             )
+            rest.inputs = batch.inputs
             atomically(
                 partial(self.batches.__setitem__, rest.first, rest),
                 partial(setattr, batch, "count", low),
@@ -543,5 +545,5 @@ class TaskSubmitter:
 
 
 def _row(batch: TaskBatch, low: int, high: int, retries_left: int) -> Batch:
-    number, inputs = batch.task_class.number, list(batch.inputs)
-    return Batch(number, batch.first, batch.count, low, high, batch.mode, retries_left, inputs)
+    fields = batch.task_class.number, batch.first, batch.count, low, high, batch.mode, retries_left
+    return Batch(*fields, list(batch.inputs.remote), batch.inputs.stage)

@@ -69,14 +69,16 @@ class Home:
         self.scheduler.check()
         return commands
 
-    def submit(self, count: int, where: object = None, nbytes: int = 0, **amounts: int) -> int:
+    def submit(
+        self, count: int, where: object = None, nbytes: int = 0, stage: int = 0, **amounts: int
+    ) -> int:
         """Submit tasks that need the given resource units, or one CPU by default."""
         number, self.classes = self.classes, self.classes + 1
         spec = [b"f", "f", amounts or {"CPU": ONE}, 1, 3, None, 0, {}, 0, where]
         self.scheduler.declare(CLIENT, number, spec)
         first, self.next_number = self.next_number, self.next_number + count
         self.scheduler.submit(
-            CLIENT, [Batch(number, first, count, 0, count, 0, 3)], [bytes(nbytes)]
+            CLIENT, [Batch(number, first, count, 0, count, 0, 3, (), stage)], [bytes(nbytes)]
         )
         return first
 
@@ -130,6 +132,34 @@ def test_a_task_that_must_run_alone_spills_only_to_an_idle_node(free: int, asked
     home.scheduler.queue(stopped)
     home.seek()
     assert len(home.seek(after_s=0.3)) == asked
+
+
+@pytest.mark.parametrize(
+    ("consumer", "waited_s", "returned"),
+    [
+        ({"stage": 1, "CPU": 2 * ONE}, 0.3, 2),
+        ({"stage": 1, "CPU": ONE // 2}, 0.3, 1),
+        ({"stage": 1, "CPU": 2 * ONE}, 0.1, 0),
+        ({"stage": 1, "CPU": 2 * ONE}, 4.1, 0),  # The producers have a turn.
+        ({"stage": 1, "CPU": ONE, "disk": ONE}, 0.3, 0),  # Another job has the disk.
+        ({"stage": 0, "CPU": 2 * ONE}, 0.3, 0),
+    ],
+)
+def test_producers_return_the_remote_workers_that_waiting_consumers_need(
+    consumer: dict[str, int], waited_s: float, returned: int
+) -> None:
+    home = Home(cpus=0, pool=0, runs_work=False)
+    home.submit(100_000)
+    for at, asked in enumerate(home.seek()[:2]):
+        home.borrowing.on_grant(OTHER, asked.request, b"OTHR%04d" % at, (), home.now)
+    home.hear(OTHER, {"CPU": 2 * ONE, "disk": ONE}, {"CPU": 0, "disk": 0})
+    home.submit(1, **consumer)
+    home.seek()
+    home.seek(waited_s)
+    workers = home.borrowing.remote_workers.values()
+    assert (len(workers), sum(each.is_revoked for each in workers)) == (2, returned)
+    asking = [each.demand for each in home.borrowing.requests.values()]
+    assert any(each.key.amounts == {"CPU": ONE} for each in asking) == (not returned)
 
 
 def test_an_actor_starts_locally_if_its_preferred_nodes_stay_full() -> None:

@@ -11,6 +11,7 @@ from tests.wire import decode
 from tests.zray.session.test_session import BOOM, ME, ONE, TWO, WORKER, Client
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
+from zray.protocol.attempts import attempt_id
 from zray.protocol.codec import encode
 from zray.protocol.ids import object_id
 from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
@@ -59,8 +60,33 @@ def test_a_large_value_is_named_by_its_location(client):
     client.arrive(remote, outcome.REMOTE_OUTCOME)
     local, mixed = client.hold(here), client.hold(here, remote)
     assert sent_record(client, local).entries == {0: entry(here, PLACE)}
-    inputs = [client.session.tasks.batch_of(number).inputs for number in (local, mixed)]
+    inputs = [client.session.tasks.batch_of(number).inputs.remote for number in (local, mixed)]
     assert inputs == [(), [object_id(ME, here), object_id(ME, remote)]]
+
+
+def stage_of(client, number):
+    client.session.flush()
+    return client.session.tasks.batch_of(number).inputs.stage
+
+
+def test_the_stage_grows_along_a_chain_of_stored_results(client):
+    load = client.submit()
+    second = client.hold(load)
+    third = client.hold(second)
+    last = client.hold(third)
+    client.arrive(load, PLACE)
+    assert stage_of(client, second) == 1
+    client.arrive(second, outcome.REMOTE_OUTCOME)
+    assert stage_of(client, third) == 2
+    client.arrive(third, ONE)
+    assert stage_of(client, last) == 0
+
+
+def test_only_the_first_task_that_takes_an_existing_result_is_its_consumer(client):
+    weights = client.submit()
+    client.arrive(weights, PLACE + attempt_id(ME, 1, 0))
+    tasks = [client.hold(weights) for _ in range(3)]
+    assert [stage_of(client, number) for number in tasks] == [1, 0, 0]
 
 
 @pytest.mark.parametrize("failed_before", [False, True])

@@ -12,7 +12,7 @@ from tests.wire import plain
 from zray.errors import RemoteProtocolError, UserError
 from zray.protocol import messages, outcome
 from zray.protocol.limits import BATCH_TASKS, BATCH_TASKS_MAX
-from zray.session.batches import MODE_MAP
+from zray.session.batches import MODE_MAP, Inputs
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def test_tasks_of_one_class_are_sent_as_one_message(client: Client) -> None:
     client.submit(3)
     (((peer, header, payloads)),) = client.outbox.messages
     assert peer == NODE
-    assert plain(header)[1] == [[client.plain.number, 1, 3, 0, 3, 0, 1, []]]
+    assert plain(header)[1] == [[client.plain.number, 1, 3, 0, 3, 0, 1, [], 0]]
     assert msgpack.unpackb(payloads[0]) == [b"arguments"] * 3
 
 
@@ -62,7 +62,7 @@ def test_tasks_of_a_batch_have_the_same_remote_inputs(client: Client) -> None:
     """The node places a batch near its inputs, so a task with other inputs starts a new batch."""
     near, far = [b"1" * 16], [b"2" * 16]
     for inputs in (near, near, far, ()):
-        client.tasks.submit(client.plain, b"arguments", None, inputs)
+        client.tasks.submit(client.plain, b"arguments", None, Inputs(inputs))
     client.tasks.close_open()
     rows = [row for message in client.sent(messages.Submit) for row in message[0]]
     assert [(row[2], row[7]) for row in rows] == [(2, near), (1, far), (1, [])]
@@ -71,8 +71,8 @@ def test_tasks_of_a_batch_have_the_same_remote_inputs(client: Client) -> None:
 def test_tasks_that_become_ready_together_are_sent_as_one_batch(client: Client) -> None:
     first = client.tasks.take_numbers(6)
     for number in (first + 2, first, first + 1, first + 4):
-        client.tasks.ready[number] = client.plain, b"arguments", None, ()
-    client.tasks.ready[first + 5] = client.double, b"arguments", None, ()
+        client.tasks.ready[number] = client.plain, b"arguments", None, Inputs()
+    client.tasks.ready[first + 5] = client.double, b"arguments", None, Inputs()
     client.tasks.close_ready()
     rows = [row for message in client.sent(messages.Submit) for row in message[0]]
     assert [(row[1] - first, row[2]) for row in rows] == [(0, 3), (4, 1), (5, 1)]
@@ -81,10 +81,10 @@ def test_tasks_that_become_ready_together_are_sent_as_one_batch(client: Client) 
 
 def test_a_ready_task_is_submitted_once_after_an_interrupt(client: Client) -> None:
     number = client.tasks.take_numbers()
-    client.tasks.ready[number] = client.plain, b"arguments", None, ()
+    client.tasks.ready[number] = client.plain, b"arguments", None, Inputs()
     client.tasks.repair_after_interrupt()  # An asynchronous exception arrived before close_ready().
     # A second task becomes ready before the first is known to be sent.
-    client.tasks.ready[client.tasks.take_numbers()] = client.plain, b"arguments", None, ()
+    client.tasks.ready[client.tasks.take_numbers()] = client.plain, b"arguments", None, Inputs()
     client.tasks.ready[number] = client.tasks.ready[number + 1]
     client.tasks.close_ready()
     assert len(client.sent(messages.Submit)) == 2

@@ -12,6 +12,7 @@ from tests.whitebox.cluster.interrupting import interrupted_at, places_of
 from zray.protocol import messages
 from zray.protocol.limits import BATCH_TASKS, LEASED_BACKLOG_US, LEASED_TASK_US
 from zray.protocol.specs import TaskSpec
+from zray.session.batches import Inputs
 
 OTHER = b"worker-2"
 TASK_US = 1000
@@ -132,7 +133,7 @@ def test_a_lease_takes_no_task_that_needs_the_node_or_another_worker(client, opt
 
 def test_a_task_with_remote_inputs_goes_to_the_node(client):
     client.lease(WORKER)
-    number = client.tasks.submit(client.plain, b"arguments", None, [bytes(16)])
+    number = client.tasks.submit(client.plain, b"arguments", None, Inputs([bytes(16)]))
     client.tasks.close_open()
     assert client.queued_at_node() == [number]
 

@@ -1,0 +1,36 @@
+"""Mutants of what keeps a backlog of stored values out of the object store."""
+
+from tests.mutants.fault import Fault
+
+_QUEUES = "tests/brokers/scheduling/test_queues.py"
+
+STORED_BACKLOG = (
+    Fault(
+        "stored backlog: consumers starve the other tasks of their queue",
+        "brokers/scheduling/scheduler.py",
+        "if queue[0].nested or queue[0].stage:",
+        "if queue[0].nested:",
+        _QUEUES,
+    ),
+    Fault(
+        "stored backlog: small producers pass a large consumer",
+        "brokers/scheduling/fair_share.py",
+        "first.stage > later.stage",
+        "False",
+        _QUEUES,
+    ),
+    Fault(
+        "stored backlog: every task that shares an object has priority",
+        "zray/session/dependency_resolver.py",
+        "not self.references.attempts.keys().isdisjoint(ref_args)",
+        "True",
+        "tests/zray/session/test_dependency_resolver.py",
+    ),
+    Fault(
+        "stored backlog: producers never get remote workers back",
+        "brokers/scheduling/spillback.py",
+        "waited_s % _CONSUMERS_TERM_S > _STARVED_S",
+        "waited_s > _STARVED_S",
+        "tests/brokers/scheduling/test_spillback.py",
+    ),
+)
