@@ -19,6 +19,7 @@ Files:
     origins.py            the provenance of the references that a task or call has created
     multiple_returns.py   splits a result into its `num_returns` values
     generators.py         runs generators and sends their items
+    unread_items.py       pauses a generator whose unread items fill a share of the store
     stream_items.py       keeps the items of a generator for a repeat of its call
     result_batcher.py     coalesces results, progress reports and generator items
     reply_cache.py        keeps the replies that a broken peer link may lose

@@ -3,6 +3,10 @@
 A generator pauses while its consumer is too far behind (backpressure). It stops at its next yield
 if the consumer has gone or has cancelled it, and if it is stalled while other calls wait behind it.
 It is always closed.
+
+A generator also pauses while its unread items fill a share of the store (unread_items.py). That
+pause must not harm the program, so it yields to any call that waits behind the generator. A
+generator with a deadline, or with a backlog of the user's choice, does not pause in this way.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import return_number
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
 
+from . import current_task
 from .fingerprints import extended
 from .method_warnings import warn_once
 from .tasks.cancellation import END, advance
@@ -33,6 +38,9 @@ if TYPE_CHECKING:
 _READ_INTERVAL_S = 0.0005
 """A generator that never waits looks for its consumer's messages at most this often."""
 _STALL_CHECK_S = 1.0
+_PAUSE_CHECK_S, _ASYNC_PAUSE_CHECK_S = 0.1, 0.02
+"""A generator that fills its share of the store checks this often whether it may go on. A thread
+also wakes for its consumer's messages."""
 
 
 class ItemSender:
@@ -45,10 +53,14 @@ class ItemSender:
         number: int,
         call: ActorCall | None,
         method: Method | None,
+        backlog: int,
     ) -> None:
         self._values, self._outbound = runner.values, runner.outbound
         self._client, self._number, self._call = client, number, call
         self.count = self._checksum = 0
+        running = call or current_task.current()
+        has_deadline = running is not None and running.deadline is not None
+        self._may_pause = backlog == GENERATOR_BACKLOG_MAX and not has_deadline
         if method is None:
             work = runner.values.work
             self._is_compared = work is not None and work.task_class.is_compared
@@ -60,15 +72,21 @@ class ItemSender:
     def send(self, value: Any) -> None:
         values, client, call, before = self._values, self._client, self._call, self._checksum
         item = return_number(self._number, self.count + 1)
-        if call is not None:
-            result = (call.items or values).make_outcome(value, client, item, call.method)
-            if self._is_compared:
-                self._checksum = extended(before, values.fingerprints.of(value))
-        elif self._is_compared:
-            result, of_item = values.make_item(value, client, item)
-            self._checksum = extended(before, of_item)
-        else:
-            result = values.make_outcome(value, client, item)
+        values.stored_bytes[client, item] = 0
+        try:
+            if call is not None:
+                result = (call.items or values).make_outcome(value, client, item, call.method)
+                if self._is_compared:
+                    self._checksum = extended(before, values.fingerprints.of(value))
+            elif self._is_compared:
+                result, of_item = values.make_item(value, client, item)
+                self._checksum = extended(before, of_item)
+            else:
+                result = values.make_outcome(value, client, item)
+        finally:
+            nbytes = values.stored_bytes.pop((client, item))
+        if nbytes and self._may_pause:
+            self._outbound.item_stored(client, self._number, self.count, nbytes)
         self._outbound.send_item(client, self._number, self.count, result, before, self._checksum)
         self.count += 1
 
@@ -111,7 +129,8 @@ class GeneratorRunner:
     ) -> int:
         """Send the items of an iterable, blocking for backpressure, and return their count."""
         outbound, receiver = self.outbound, self.outbound.runtime.receiver
-        iterator, items = iterator_of(generator), ItemSender(self, client, number, call, method)
+        iterator = iterator_of(generator)
+        items = ItemSender(self, client, number, call, method, backlog)
         outbound.begin_stream(client, number)
         unread, read_at = 0, 0.0
         try:
@@ -123,6 +142,10 @@ class GeneratorRunner:
                 if not outbound.has_credit(client, number, items.count, backlog):
                     has_credit = partial(outbound.has_credit, client, number, items.count, backlog)
                     (wait or receiver.wait_until)(has_credit)
+                while outbound.fills_store(client, number) and not self._must_go_on(call):
+                    receiver.wait_until(
+                        lambda: not outbound.fills_store(client, number), _PAUSE_CHECK_S
+                    )
                 is_orphan = call is not None and _is_orphan(call)
                 if (
                     is_orphan
@@ -140,6 +163,10 @@ class GeneratorRunner:
             if close is not None:
                 close()
         return items.count
+
+    def _must_go_on(self, call: ActorCall | None) -> bool:
+        """Return whether a pause for the store would hold up a cancellation or another call."""
+        return call is not None and (call.is_cancelled or self.blocked_since(call) is not None)
 
     def _runs_on(self, call: ActorCall, backlog: int, unread: int) -> bool:
         """Return whether a generator without a consumer goes on. It may be endless."""
@@ -181,12 +208,14 @@ class GeneratorRunner:
         """Send the items of a sync or async iterable without blocking the event loop."""
         outbound, client, number, backlog = self.outbound, call.client, call.number, method.backlog
         outbound.begin_stream(client, number)
-        items = ItemSender(self, client, number, call, method)
+        items = ItemSender(self, client, number, call, method, backlog)
         try:
             async for value in iterate_async(generator):
                 items.send(value)
                 if not outbound.has_credit(client, number, items.count, backlog):
                     await self._wait_for_credit(call, method, items.count)
+                while outbound.fills_store(client, number) and not self._must_go_on(call):
+                    await asyncio.sleep(_ASYNC_PAUSE_CHECK_S)
                 if outbound.is_abandoned(client, number):
                     break
             else:

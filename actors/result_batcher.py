@@ -33,6 +33,7 @@ from .actor_call import ReadReply
 from .kept_calls import ANSWERED, KeptCallers
 from .provisional_reports import ProvisionalReports
 from .reply_cache import ReplyCache
+from .unread_items import UnreadItems
 from .work_queue import TaskRange
 
 _Reply = tuple[bytes, int, bytes, bool]
@@ -102,6 +103,8 @@ class ResultBatcher:
         self._limits: dict[tuple[bytes, int], int] = {}
         """For each generator that has had to wait: the credit that it last needed to exceed."""
         self._credit_callbacks: dict[tuple[bytes, int], Callable[[], None]] = {}
+        self._unread: dict[tuple[bytes, int], UnreadItems] = {}
+        """For each generator that has stored items and may pause for them."""
         self._probe_s = _PROBE_S_MIN
 
     def results(
@@ -348,6 +351,19 @@ class ResultBatcher:
             self._probe_in(_PROBE_S_MIN)
         return False
 
+    def item_stored(self, client: bytes, number: int, index: int, nbytes: int) -> None:
+        """Count an item towards its generator's share of the store, before it is sent."""
+        if (unread := self._unread.get((client, number))) is None:
+            unread = self._unread[client, number] = UnreadItems(self.runtime.objects.capacity_bytes)
+        unread.stored(index, nbytes, time.monotonic())
+
+    def fills_store(self, client: bytes, number: int) -> bool:
+        """Return whether a generator should pause for its stored items. Time alone can end that."""
+        unread = self._unread.get((client, number))
+        if unread is None or self.is_abandoned(client, number):
+            return False
+        return unread.must_pause(time.monotonic())
+
     def _probe_in(self, delay_s: float) -> None:
         self._probe_s = delay_s
         with self.runtime.lock:
@@ -362,6 +378,9 @@ class ResultBatcher:
             if self._credit:
                 self._probe_in(min(2 * self._probe_s, _PROBE_S_MAX))
         self.runtime.sender.flush()
+        for stream in self._unread.copy():  # The share of a paused generator may have grown.
+            if (callback := self._credit_callbacks.get(stream)) is not None:
+                callback()
 
     def stalled(self) -> list[bytes]:
         """Return the ids of the generators that wait for their consumers (any thread)."""
@@ -382,12 +401,22 @@ class ResultBatcher:
         """Register a callback for the consumer's progress. It may run in any thread."""
         self._credit_callbacks[(client, number)] = callback
 
-    def consumed(self, client: bytes, number: int, index: int, *, has_died: bool = False) -> None:
+    def consumed(
+        self,
+        client: bytes,
+        number: int,
+        index: int,
+        *,
+        has_died: bool = False,
+        awaits_end: bool = False,
+    ) -> None:
         """Handle CONSUMED: the consumer has reached `index`, or has gone if that is -1."""
         stream = (client, number)
         if self._credit.get(stream, -1) >= 0:  # A dead consumer's last message may arrive late.
             gone = _DIED if has_died else -1
             self._credit[stream] = gone if index < 0 else max(self._credit[stream], index)
+            if (unread := self._unread.get(stream)) is not None:
+                unread.consumed(index, time.monotonic(), awaits_end=awaits_end)
             callback = self._credit_callbacks.get(stream)
             if callback is not None:
                 callback()
@@ -395,6 +424,7 @@ class ResultBatcher:
     def end_stream(self, client: bytes, number: int) -> None:
         self._credit.pop((client, number), None)
         self._limits.pop((client, number), None)
+        self._unread.pop((client, number), None)
         self._credit_callbacks.pop((client, number), None)
 
 

@@ -116,6 +116,8 @@ class ValueIO:
         """An object was pinned since then. It may replace another, as new weights do."""
         self._credit: dict[tuple[bytes, int | str], int] = {}
         """The bytes that each caller accepts eagerly from each function (eager_results.py)."""
+        self.stored_bytes: dict[tuple[bytes, int], int] = {}
+        """The size in the store of each result for which a caller has put an entry here."""
         self.fingerprints = Fingerprints(runtime)
         self._serials = itertools.count()
 
@@ -495,6 +497,8 @@ class ValueIO:
             result = runtime.objects.write_result(
                 encoded, result_id, holder, nested_ids, attempt, push=is_wanted
             )
+            if (client, number) in self.stored_bytes:
+                self.stored_bytes[client, number] = encoded.nbytes
             if work is not None and work.direct and in_cluster:
                 # The lineage record holds only this call, not its whole batch.
                 call = unpackb(work.payload)[task_number_of(number) - work.first]

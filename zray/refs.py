@@ -357,6 +357,13 @@ class ObjectRefGenerator(Generic[T]):
 
     def completed(self) -> ObjectRef[int]:
         """Return a ref that resolves to the number of items when the task has finished."""
+        client, stream = self._client, self._stream
+        if not stream.awaits_end and self._completion.key not in client.results:
+            stream.awaits_end = True  # The generator would resume by itself, but seconds later.
+            if stream.arrived > stream.consumed and not client.connection.closed:
+                with client.lock:
+                    client.session.streams.acknowledge(stream)
+                client.sender.flush()
         return self._completion
 
     def __iter__(self) -> Iterator[ObjectRef[T]]:

@@ -77,7 +77,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         running = Execution(client, number, caller.name, caller.info)
         running.method = call.method
         call_id = client, number
-        items = ItemSender(self, client, number, call, method)
+        items = ItemSender(self, client, number, call, method, method.backlog)
         running.origins = caller.origins
         stream = _Stream(iterator_of(generator), call, running, method.backlog, items)
         self.outbound.begin_stream(client, number)
@@ -111,6 +111,8 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         client, number = call_id
         if not outbound.has_credit(client, number, stream.items.count, stream.backlog):
             return False  # The consumer has not advanced far enough.
+        if outbound.fills_store(client, number):
+            return False
         token = current_task.local.set(running)
         try:
             if not outbound.is_abandoned(client, number):

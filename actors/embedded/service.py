@@ -246,7 +246,13 @@ class Service(ExecutionContext, Worker):
         elif isinstance(message, messages.StartActor):
             items.extend(message.actors)
         elif isinstance(message, messages.Consumed):
-            self.outbound.consumed(sender, message.number, message.index, has_died=message.has_died)
+            self.outbound.consumed(
+                sender,
+                message.number,
+                message.index,
+                has_died=message.has_died,
+                awaits_end=message.awaits_end,
+            )
         elif isinstance(message, messages.Gone):
             self.actors.dead_callers.on_gone(message)
         elif isinstance(message, messages.WaitProbes):

@@ -23,6 +23,9 @@ class PlainValues:
 
     work = None
 
+    def __init__(self) -> None:
+        self.stored_bytes: dict[tuple[bytes, int], int] = {}
+
     def make_outcome(
         self, value: Any, client: bytes, number: int, method: str | bytes = ""
     ) -> bytes:
@@ -58,7 +61,9 @@ class Consumer:
         return self.streams.run(produced, CALLER, TASK, backlog)
 
     async def run_async(self, produced: Any, backlog: int = PLENTY) -> int:
-        call = SimpleNamespace(client=CALLER, number=TASK, method="items", items=None)
+        call = SimpleNamespace(
+            deadline=None, client=CALLER, number=TASK, method="items", items=None
+        )
         method = SimpleNamespace(is_compared=False, backlog=backlog, stall_timeout_s=20.0)
         return await asyncio.wait_for(self.streams.run_async(produced, call, method), timeout=10)
 

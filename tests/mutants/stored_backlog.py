@@ -33,4 +33,25 @@ STORED_BACKLOG = (
         "waited_s > _STARVED_S",
         "tests/brokers/scheduling/test_spillback.py",
     ),
+    Fault(
+        "stored backlog: a generator's share never grows",
+        "actors/unread_items.py",
+        "nbytes >> doublings",
+        "nbytes",
+        "tests/actors/test_unread_items.py",
+    ),
+    Fault(
+        "stored backlog: a paused generator holds up other calls",
+        "actors/generators.py",
+        "(call.is_cancelled or self.blocked_since(call) is not None)",
+        "call.is_cancelled",
+        "tests/cluster/test_large_items.py -k no_pause",
+    ),
+    Fault(
+        "stored backlog: a generator ignores its share",
+        "actors/generators.py",
+        "if nbytes and self._may_pause:",
+        "if False:",
+        "tests/cluster/test_large_items.py -k keeps_to",
+    ),
 )

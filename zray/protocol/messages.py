@@ -213,12 +213,16 @@ class StartActor(ToWorker, tag=13):
 
 
 class Consumed(ToWorker, tag=18):
-    """The consumer has taken the items up to index, so the generator may continue."""
+    """The consumer has taken the items up to index, so the generator may continue.
+
+    With awaits_end, it may read on only after the end, so stored items must not cause a pause.
+    """
 
     sender = "client"
     number: Count
     index: CountOrMinusOne
     has_died: bool = False
+    awaits_end: bool = False
 
 
 class WaitProbes(ToWorker, tag=30):

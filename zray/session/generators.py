@@ -8,7 +8,7 @@ A retry yields the items from the start again. The stream continues only if the 
 those repeated items equals that of the items that have arrived.
 """
 
-from zray.protocol import messages
+from zray.protocol import messages, outcome
 from zray.protocol.ids import ProcessId, return_number, task_number_of
 from zray.protocol.limits import EAGER_WINDOW_BYTES_MAX
 from zray.protocol.purposes import Purpose
@@ -22,6 +22,7 @@ class Stream:
 
     __slots__ = (
         "arrived",
+        "awaits_end",
         "checksum",
         "consumed",
         "is_broken",
@@ -40,6 +41,8 @@ class Stream:
         self.consumed = 0
         self.worker: ProcessId | None = None
         self.unacknowledged = 0
+        self.awaits_end = False
+        """The program has asked for the completion since it last took an item."""
 
 
 class Streams:
@@ -78,15 +81,20 @@ class Streams:
             return
         self.references.arrived(return_number(number, index + 1), result)
         stream.arrived, stream.checksum = index + 1, item.after  # No signal handler runs between.
+        if stream.awaits_end and result[0] in (outcome.STORED, outcome.REMOTE):
+            self.acknowledge(stream)
 
     def consume(self, stream: Stream) -> int:
         """Take the next item and return its object number."""
         stream.consumed += 1
         stream.unacknowledged += 1
-        # A consumer that has caught up will block next, and the worker may be waiting for this.
-        if stream.unacknowledged >= 8 or stream.consumed >= stream.arrived:
+        number = return_number(stream.number, stream.consumed)
+        # The worker may be waiting for a consumer that has caught up, or for room in the store.
+        is_awaited = stream.consumed >= stream.arrived or number in self.references.registered
+        if stream.unacknowledged >= 8 or is_awaited or stream.awaits_end:
+            stream.awaits_end = False
             self.acknowledge(stream)
-        return return_number(stream.number, stream.consumed)
+        return number
 
     def read_ahead(self, number: int, nbytes: int) -> None:
         """Prefetch a window of a generator's stored items, after its consumer has read this one."""
@@ -97,8 +105,9 @@ class Streams:
 
     def acknowledge(self, stream: Stream) -> None:
         """Report the consumer's position to the worker."""
-        if stream.worker is not None and stream.unacknowledged:
-            self.outbox.message(stream.worker, messages.Consumed(stream.number, stream.consumed))
+        if stream.worker is not None and (stream.unacknowledged or stream.awaits_end):
+            position = messages.Consumed(stream.number, stream.consumed, False, stream.awaits_end)
+            self.outbox.message(stream.worker, position)
             stream.unacknowledged = 0
 
     def close(self, stream: Stream) -> None:
