@@ -181,7 +181,7 @@ def _members_of(frame: FrameType) -> Iterable[Any]:
     if module == "asyncio.taskgroups":
         return [*variables["self"]._tasks]
     if module == "zray.refs" and frame.f_code.co_name == "__anext__":
-        return (variables["self"].completed().key,)
+        return (variables["self"]._completion.key,)
     if module == "asyncio.tasks" and frame.f_code.co_name == "_wait":
         needs_all = variables["return_when"] != asyncio.FIRST_COMPLETED or len(variables["fs"]) == 1
         return [*variables["fs"]] if needs_all and variables["timeout"] is None else ()

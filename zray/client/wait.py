@@ -162,7 +162,7 @@ class _Wait:
         """Replace a generator with the key of its completion, or with none if it is ready."""
         if type(key) is not ObjectRefGenerator:
             return key
-        return b"" if key.next_ready() else key.completed().key
+        return b"" if key.next_ready() else key._completion.key
 
     def _is_ready(self, key: Any) -> bool:
         if type(key) is ObjectRefGenerator:

@@ -157,7 +157,7 @@ class ActorCalls:
             if runtime.waiter.add_callback(result.key, on_ready):
                 on_ready()
         elif isinstance(result, ObjectRefGenerator):
-            if runtime.waiter.add_callback(result.completed().key, on_ready):
+            if runtime.waiter.add_callback(result._completion.key, on_ready):
                 on_ready()
             self._await_item(call, result)
         else:
@@ -289,7 +289,7 @@ class ActorCalls:
                 is_expired = call.expires_at is not None and call.expires_at <= time.monotonic()
                 if is_expired and runtime.waiter.has_error(end_key):
                     self._drop_stream(call, generator)
-                    self._report_result(call, generator.completed())
+                    self._report_result(call, generator._completion)
                 else:
                     self._paused[call] = None
                 return
@@ -305,7 +305,7 @@ class ActorCalls:
             gateway.on_yielded(call, value)
         if call.is_cancelled:
             return  # _cancel() drops the stream.
-        end = generator.completed()
+        end = generator._completion
         if _is_ready(end):
             try:
                 count = runtime.getter.get_one(end, None)
@@ -324,7 +324,7 @@ class ActorCalls:
         """Drop a stream's unread items, and make its generator stop at its next yield."""
         self._end_items(call, generator)
         generator.close()
-        if not _is_ready(end := generator.completed()):
+        if not _is_ready(end := generator._completion):
             self._stopping[call] = end
         else:
             end.client.getter.mark_retrieved(end.key)
@@ -463,6 +463,6 @@ def _is_ready(ref: ObjectRef[Any]) -> bool:
 
 def _first_ref(result: Any) -> ObjectRef[Any]:
     if isinstance(result, ObjectRefGenerator):
-        return result.completed()
+        return result._completion
     ref: ObjectRef[Any] = result[0] if isinstance(result, list) else result
     return ref

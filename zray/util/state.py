@@ -342,7 +342,7 @@ def why(what: ObjectRef[Any] | str | Any, address: str | None = None) -> Why:
         UserError: the id matches nothing or is ambiguous.
     """
     if isinstance(what, ObjectRefGenerator):
-        entity_id = what.completed().hex()
+        entity_id = what._completion.hex()
     elif isinstance(what, ObjectRef):
         entity_id = what.hex()
     elif isinstance(what, str):
