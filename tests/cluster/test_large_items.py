@@ -61,16 +61,17 @@ class Async(Plain):
 
 
 def test_a_generator_keeps_to_its_share_until_the_program_asks_for_its_end(
-    endless_pauses, tmp_path
+    endless_pauses, nodes, tmp_path
 ):
     task, plain, awaiting = zray.remote(items), zray.remote(Plain).remote(), zray.remote(Async)
     keys = zray.KeyedActors(Plain, name="keys", shards=1)
     far = task.options(resources={"far": 1})
     for at, kind in enumerate((task, far, plain.items, awaiting.remote().items, keys["a"].items)):
         generator = kind.remote(path := tmp_path / str(at))
+        zray.wait([generator])
         for taken in range(3):
             wait_until(lambda: made(path) >= taken + AHEAD, 20)  # noqa: B023
-            zray.wait([generator])
+            # A task of the same size gives the generator time to run ahead.
             assert len(zray.get(zray.remote(lambda: bytes(ITEM_BYTES)).remote())) == ITEM_BYTES
             assert made(path) == taken + AHEAD, kind
             next(generator)
