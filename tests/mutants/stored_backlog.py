@@ -54,4 +54,11 @@ STORED_BACKLOG = (
         "if False:",
         "tests/cluster/test_large_items.py -k keeps_to",
     ),
+    Fault(
+        "stored backlog: finished calls count towards the warning",
+        "zray/session/routes.py",
+        "for each in calls if each.number in pending",
+        "for each in calls",
+        "tests/whitebox/cluster/test_backpressure.py -k one_warning",
+    ),
 )

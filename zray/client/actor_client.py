@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -22,15 +23,15 @@ from zray.protocol.codec import encode_unbounded
 from zray.protocol.deadlines import Deadline, slack_of
 from zray.protocol.end_reasons import KILLED
 from zray.protocol.ids import node_of, object_id
-from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
-from zray.protocol.method_names import MethodField, is_pinned
+from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX, EAGER_BYTES_MAX, INLINE_BYTES_MAX
+from zray.protocol.method_names import SHARD_SUFFIX, MethodField, is_pinned
 from zray.protocol.specs import ActorSpec, HandleSpec, Lifecycle, encode_actor
 from zray.refs import ObjectRef, drop_returns
 from zray.serialization import blob
 from zray.serialization.exceptions import encode_exception
 from zray.session.dependency_resolver import RefArgs
 from zray.session.route_fields import RouteFields
-from zray.session.routes import PENDING, ActorCall, ActorName, ActorRoute, HeldCall
+from zray.session.routes import PENDING, ActorCall, ActorName, ActorRoute, HeldCall, StoredBacklog
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 
 STREAMING = -1
 _PLAIN = RouteFields()
+_log = logging.getLogger("zray")
 
 
 def _name_of(spec: ActorSpec) -> ActorName | None:
@@ -267,6 +269,7 @@ class ActorClient:
         data = plain_arguments(args, kwargs, INLINE_BYTES_MAX)
         if data is not None:
             return self.call_encoded(route, method, returns, data, keepalive, retries, deadline)
+        stored_bytes = 0
         is_simple = not kwargs and self._hooks.before_passing is None
         if is_simple and (encoded := reference_arguments(self._client, args)):
             record, ref_args = encoded
@@ -281,6 +284,7 @@ class ActorClient:
             record = call.place(self._client, slab, eager_bytes_max=limit)
             if call.keepalive:
                 keepalive = keepalive, call.keepalive
+                stored_bytes = call.stored_bytes(record)
                 if self._hooks.before_passing is not None:
                     self._hooks.before_passing(call.keepalive)
             ref_args, dependencies = call.ref_args, [*call.ref_args]
@@ -293,7 +297,25 @@ class ActorClient:
         )
         if dependencies and not self._lineage.drop_if_full():
             self._lineage.record_call(number, (route.actor, method), dependencies)
+        if stored_bytes:
+            self._count_stored(number, stored_bytes)
         return number
+
+    def _count_stored(self, number: int, nbytes: int) -> None:
+        """Warn of a backlog in the store. An error would break programs that rely on spilling."""
+        with self._lock:
+            if (route := self._session.actors.by_number.get(number)) is None:
+                return
+            backlog = route.stored_backlog = route.stored_backlog or StoredBacklog()
+            is_exceeded = backlog.add(number, nbytes, route.pending)
+        if is_exceeded:
+            _log.warning(
+                "zray: pending calls to %s have more than %d MiB of arguments in the object store,"
+                " which spills to disk when it is full: get() some results before further calls,"
+                " set max_pending_calls, or put() a shared argument and pass the ref",
+                route.class_name.removesuffix(SHARD_SUFFIX) or "an actor",
+                ACTOR_BACKLOG_BYTES_MAX >> 20,
+            )
 
     def encode(self, route: ActorRoute, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
         """Encode the arguments of a call(), which takes the result as its only argument."""

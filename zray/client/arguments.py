@@ -139,6 +139,14 @@ class Arguments:
             values = self._write(encoded, client, slab, slab_bytes_min)
         return _new(ArgumentRecord, (values, entries, nested, name, None))
 
+    def stored_bytes(self, record: ArgumentRecord) -> int:
+        """Return the size of the parts that place() has copied into the store."""
+        nbytes = 0 if isinstance(record.values, bytes) else self.encoded.nbytes
+        for position, array in self.arrays.items():
+            if not isinstance(record.entries[position][1], bytes):
+                nbytes += array.nbytes
+        return nbytes
+
     def with_nested(self, client: CoreWorker, record: ArgumentRecord) -> ArgumentRecord:
         """List the nested references in the record of a call, so that a journal can own them."""
         nested: dict[bytes, bytes | None] = {}

@@ -282,8 +282,9 @@ TOPIC_BACKLOG_BYTES_MAX = knobs.counts(64 * 1024 * 1024)
 TOPIC_CONFLATED_BYTES_MAX = knobs.counts(256 * 1024 * 1024)
 """The size of the values that one publisher holds for one subscription with conflate=True."""
 ACTOR_BACKLOG_BYTES_MAX = knobs.raises(1 << 30)
-"""The maximum size of the arguments of one process's pending calls to one actor. Further calls are
-rejected."""
+"""The maximum size of the inline arguments of one process's pending calls to one actor. Further
+calls are rejected. The same size of arguments that were copied into the store causes one warning.
+"""
 
 HANDOVER_WAIT_S = 30.0
 """An exiting process waits this long without progress to hand its actor calls over to a node. It

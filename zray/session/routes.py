@@ -1,7 +1,7 @@
 """A caller's record of one actor and of its pending calls."""
 
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Container, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -117,6 +117,39 @@ class ActorCall:
         """The `sending_key` of a call that may have had to wait."""
 
 
+class _StoredCall(NamedTuple):
+    number: int
+    nbytes: int
+
+
+class StoredBacklog:
+    """The size of the arguments that pending calls to one actor have copied into the store.
+
+    Only a new such call removes the finished ones, so that a reply costs nothing more.
+    """
+
+    def __init__(self) -> None:
+        self._calls: deque[_StoredCall] = deque()
+        self._nbytes = 0
+        self._was_exceeded = False
+
+    def add(self, number: int, nbytes: int, pending: Container[int]) -> bool:
+        """Count a call. Return whether the size exceeds the bound for the first time."""
+        if self._was_exceeded:
+            return False
+        calls = self._calls
+        calls.append(_StoredCall(number, nbytes))
+        self._nbytes += nbytes
+        while calls and calls[0].number not in pending:
+            self._nbytes -= calls.popleft().nbytes
+        if self._nbytes > ACTOR_BACKLOG_BYTES_MAX:  # Calls may have finished out of order.
+            self._calls = deque(each for each in calls if each.number in pending)
+            self._nbytes = sum(each.nbytes for each in self._calls)
+            # One large argument is no backlog.
+            self._was_exceeded = self._nbytes - nbytes > ACTOR_BACKLOG_BYTES_MAX
+        return self._was_exceeded
+
+
 class ActorRoute:
     """The location and state of one actor, and this process's pending calls to it."""
 
@@ -157,6 +190,7 @@ class ActorRoute:
         "resent",
         "returns_after",
         "state",
+        "stored_backlog",
         "successor",
         "transferred",
         "wait_queues",
@@ -222,6 +256,7 @@ class ActorRoute:
         """For max_pending_calls, the recent calls to each key. Some may have finished."""
         self.pending_bytes = 0
         """The total size of the pending calls' arguments."""
+        self.stored_backlog: StoredBacklog | None = None
         self.outgoing: list[MethodCall] = []
         self.wait_queues: dict[QueueKey, deque[ActorCall]] = {}
         """The wait queues, each headed by a call with unresolved arguments."""

@@ -6,12 +6,14 @@ The limits are lowered so that a few MB reach them.
 import asyncio
 import os
 
+import numpy as np
 import pytest
 
 import zray
 from tests.waiting import wait_until
 from zray.client import global_state
 from zray.errors import PendingCallsLimitError
+from zray.session import routes
 
 MB = 1 << 20
 LIMIT, SIZE, COUNT = 4 * MB, 60_000, 400
@@ -134,6 +136,41 @@ def test_calls_beyond_an_actors_backlog_limit_are_rejected(tmp_path):
     open(path, "w").close()
     assert zray.get(refs, timeout=20) == [SIZE] * len(refs)
     assert zray.get(maker.take.remote(bytes(SIZE), path), timeout=20) == SIZE
+
+
+class Sink:
+    def __init__(self, key=None):
+        pass
+
+    async def take(self, value, path):
+        while not os.path.exists(path):
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("kind", ["actor", "key", "group"])
+@pytest.mark.parametrize("value", [np.zeros(MB, np.uint8), bytes(MB)], ids=["array", "bytes"])
+def test_a_backlog_of_stored_arguments_gets_one_warning(kind, value, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(routes, "ACTOR_BACKLOG_BYTES_MAX", 4 * MB)
+    path = tmp_path / "go"
+    if kind == "key":
+        keys = zray.KeyedActors(Sink, name=tmp_path.name, shards=1)
+        sink, other = keys["a"], keys["b"]
+    elif kind == "group":
+        sink = other = zray.ActorGroup(Sink, 1).all
+    else:
+        sink = other = zray.remote(Sink).remote()
+    shared = zray.put(value)
+    refs = [sink.take.remote(value, path)]
+    refs += [sink.take.remote(each, path) for each in [shared, [shared]] * 10]
+    for _ in range(10):  # These calls finish, although an earlier one is pending.
+        zray.get(other.take.remote(value, tmp_path), timeout=20)
+    assert not caplog.messages
+    refs += [sink.take.remote(value, path) for _ in range(20)]
+    (warning,) = caplog.messages
+    assert "pending calls to Sink" in warning
+    path.touch()
+    for each in refs:
+        zray.get(each, timeout=20)
 
 
 def test_more_calls_than_max_pending_calls_are_refused(tmp_path):
