@@ -45,14 +45,14 @@ STORED_BACKLOG = (
         "actors/generators.py",
         "(call.is_cancelled or self.blocked_since(call) is not None)",
         "call.is_cancelled",
-        "tests/cluster/test_large_items.py -k no_pause",
+        "tests/whitebox/cluster/test_large_items.py -k no_pause",
     ),
     Fault(
         "stored backlog: a generator ignores its share",
         "actors/generators.py",
         "if nbytes and self._may_pause:",
         "if False:",
-        "tests/cluster/test_large_items.py -k keeps_to",
+        "tests/whitebox/cluster/test_large_items.py -k keeps_to",
     ),
     Fault(
         "stored backlog: finished calls count towards the warning",
