@@ -2,7 +2,7 @@
 
 A *subject* is an actor or a key, of one of the KINDS. A pile is a generator: it builds the pile,
 yields, and then drains it. The *gate* is a task that ends when the drain begins, and all that piles
-up waits for it. test_backlog.py crosses the three tables.
+up waits for it. tests/whitebox/test_backlog.py crosses the three tables.
 """
 
 from __future__ import annotations

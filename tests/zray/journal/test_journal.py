@@ -188,8 +188,8 @@ def test_a_checkpoint_keeps_the_stored_order_of_its_fields() -> None:
 
 
 def test_a_checkpoint_of_a_later_format_is_refused() -> None:
-    with pytest.raises(DamagedJournalError, match="has format 4"):
-        unpack_checkpoint(b"\x04" + Checkpoint(3, {}, [], b"", True).header()[1:])
+    with pytest.raises(DamagedJournalError, match="has format 5"):
+        unpack_checkpoint(b"\x05" + Checkpoint(3, {}, [], b"", True).header()[1:])
 
 
 def test_a_killed_writer_has_written_every_record_that_it_marked_done(path: str) -> None:

@@ -1,17 +1,21 @@
 """Tests that each copy of a shard's journal has the database that its checkpoint names."""
 
+import errno
 import os
 import random
+import tarfile
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
+from zray.actors.keyed import database as database_module
 from zray.actors.keyed.database import StateDatabase, read_rows
 from zray.journal import journal as journal_module
 from zray.journal.checkpoints import Checkpoint, DatabaseAnchor, ShardRecord
 from zray.journal.durable_journal import DurableJournal
 from zray.journal.journal import DamagedFileError, Journal, read_journal
-from zray.journal.journal_copy import CopyCursor
+from zray.journal.journal_copy import CopyCursor, verify_files
 from zray.journal.journal_files import DatabaseChange, stage_part, write_part
 from zray.journal.journal_reader import CHECKPOINT, JournalContents
 from zray.journal.journal_store import JournalStore
@@ -150,3 +154,85 @@ def test_a_damaged_page_count_starts_no_endless_copy(shard):
     shard.cursor.rewind()
     with pytest.raises(DamagedFileError, match="shortened or damaged"):
         shard.cursor.read()
+
+
+def compact(shard):
+    """Delete most rows and compact, as a shard does after a checkpoint. Return the rows."""
+    named = shard.anchor.version
+    shard.commit(range(5, 50), sizes=(0,))
+    rows, size = shard.rows_of[shard.anchor.version], os.path.getsize(f"{shard.path}.keys")
+    shard.database.compact(named)
+    assert os.path.getsize(f"{shard.path}.keys") < size / 2
+    shard.rows_of[shard.anchor.version] = rows
+    return rows
+
+
+@pytest.fixture
+def any_size(monkeypatch):
+    monkeypatch.setattr(database_module, "_COMPACTED_BYTES_MIN", 1)
+    monkeypatch.setattr(database_module, "in_use", lambda: 7)
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_a_compacted_database_opens_and_reaches_its_copy(shard, any_size, has_checkpoint):
+    rows = compact(shard)
+    if has_checkpoint:
+        shard.checkpoint()
+    verify_files(shard.path)
+    shard.restart()
+    assert dict(shard.database.scan(b"k")) == {key[1:]: row for key, row in rows.items()}
+    shard.checkpoint()
+    assert shard.replicate()[-1].change == DatabaseChange.REPLACE
+    assert os.path.getsize(f"{shard.copy}.keys") == os.path.getsize(f"{shard.path}.keys")
+
+
+def test_a_new_copy_starts_over_if_a_compaction_replaces_its_source(shard, any_size, tmp_path):
+    cursor, copy = iter(CopyCursor(shard.path, 8 * PAGE_BYTES)), str(tmp_path / "cc.journal")
+    while not (part := next(cursor)).numbers:
+        write_part(copy, part)
+    write_part(copy, part)
+    rows = compact(shard)
+    for part in cursor:
+        write_part(copy, part)
+    verify_files(copy)
+    assert dict(read_rows(f"{copy}.keys", version_in(copy))) == rows
+
+
+def test_a_backup_does_not_lock_a_file_that_a_compaction_has_replaced(shard, any_size):
+    with closing(PageFile(f"{shard.path}.keys")) as pages:
+        compact(shard)
+        with pytest.raises(BlockingIOError):
+            pages.lock_for_backup()
+
+
+def test_a_compaction_that_lacks_space_leaves_the_old_file(shard, any_size, monkeypatch, capsys):
+    def refuse(*_paths):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    named = shard.anchor.version
+    shard.commit(range(5, 50), sizes=(0,))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "replace", refuse)
+        shard.database.compact(named)
+    assert "keeps its free space" in capsys.readouterr().err
+    assert not os.path.exists(f"{shard.path}.keys.new")
+    shard.checkpoint()
+    assert shard.replicate()[-1].change == DatabaseChange.UPDATE
+
+
+def test_a_cluster_of_version_6_compacts_nothing(shard, any_size, monkeypatch):
+    monkeypatch.setattr(database_module, "in_use", lambda: 6)
+    assert not shard.database.may_shrink(50)
+
+
+@pytest.mark.mandatory
+def test_the_stored_fixture_of_a_compaction_has_its_rows(tmp_path):
+    """The journal in the archive names the version of the replaced file. Never write it again."""
+    with tarfile.open(Path(__file__).with_name("stored_compaction.tar.xz")) as archive:
+        for member in archive:
+            (tmp_path / member.name).write_bytes(archive.extractfile(member).read())
+    path, anchor = str(tmp_path / "aa.journal"), DatabaseAnchor()
+    anchor.version = named = version_in(path)
+    with closing(StateDatabase(f"{path}.keys", anchor, is_durable=False)) as database:
+        assert anchor.version != named
+        assert [*database.scan(b"k")] == [(b"%d" % key, b"%d" % key * 5000) for key in range(3)]
