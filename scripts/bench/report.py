@@ -24,7 +24,7 @@ SUBJECTS = (
     Subject(
         "calls",
         "Tasks and calls",
-        ("calls", "latency", "variations", "toolkit", "programs", "map", "queued"),
+        ("calls", "latency", "variations", "toolkit", "programs", "map", "queued", "overload"),
     ),
     Subject(
         "processes", "Processes", ("startup", "recursion", "stragglers", "memory", "endurance")
