@@ -13,7 +13,6 @@ from zray.protocol.rows import MethodCall
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
 
-    from .methods.load_shedding import Run
     from .stream_items import StreamItems
 
 
@@ -31,6 +30,17 @@ class ReadReply(NamedTuple):
     number: int
     outcome: bytes
     is_special: bool
+
+
+class Run(Struct):
+    """A call with a deadline that has started (methods/load_shedding.py)."""
+
+    method: str
+    timeout_s: float
+    started_at: float
+    due_at: float
+    shedding_since: float | None
+    """The start of the shedding, if the call is part of the backlog."""
 
 
 class ActorCall(Struct, eq=False):

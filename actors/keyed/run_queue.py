@@ -72,9 +72,9 @@ class RunQueue:
     def on_finished(self, key: ActiveKey, turn: Turn) -> None:
         turn.is_finished, key.turn, self._fibers.turn = True, None, None
         del self.turns[turn]
-        if (run := turn.call.run) is not None:
+        if turn.call.run is not None and (shedder := key.mailbox.default.shedder):
             is_cut_short = turn.call.is_cancelled and self._fibers.hub.loop is not None
-            run.shedder.finish(run, _now(), is_cut_short=is_cut_short)
+            shedder.finish(turn.call.run, _now(), is_cut_short=is_cut_short)
         self.release(key)
 
     def release(self, key: ActiveKey) -> None:

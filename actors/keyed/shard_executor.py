@@ -443,7 +443,8 @@ class ShardExecutor:
         call = instance.mailbox.inbox[0]
         target = self._target_of(call)
         packed, name = target.key, target.name
-        if packed is None and name == UPGRADE and not may_upgrade:
+        is_upgrade = packed is None and name == UPGRADE
+        if is_upgrade and not may_upgrade:
             return False
         key = None if packed is None or name == WATCH_KEY else self.activations.find(packed)
         with instance.lock:
@@ -468,16 +469,12 @@ class ShardExecutor:
         elif has_run:
             self.open_calls.finish(call.client, call.number)
             self.commits.add(self.parts.deduplicator.admit(call) or ())
-        elif packed is None and name == UPGRADE:
+        elif is_upgrade:
             self.pauses.add_upgrade(call)
         elif packed is None:
             self.run_unkeyed(call)
         elif key is None:
-            identity = call.client, call.number
-            self._watches.setdefault(packed, {})[identity] = call
-            self._watched[identity] = packed
-            if call.is_cancelled or identity in self.dispatcher.callers.early_cancels:
-                self._cancel_watch(*identity)
+            self._add_watch(packed, call)
         elif self.parts.replies.recovered:
             self.parts.replies.on_new_call(call)
         return True
@@ -590,6 +587,13 @@ class ShardExecutor:
             del self._watched[client, number]
             self.open_calls.finish(client, number)
             self.commits.add([(client, number, result, False)])
+
+    def _add_watch(self, packed: bytes, call: ActorCall) -> None:
+        identity = call.client, call.number
+        self._watches.setdefault(packed, {})[identity] = call
+        self._watched[identity] = packed
+        if call.is_cancelled or identity in self.dispatcher.callers.early_cancels:
+            self._cancel_watch(*identity)
 
     def _cancel_watch(self, client: bytes, number: int) -> None:
         if (packed := self._watched.pop((client, number), None)) is None:

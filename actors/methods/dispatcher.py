@@ -30,6 +30,7 @@ from .batches import BATCHED, members_of
 from .call_executor import CallExecutor
 from .incarnations import Incarnations
 from .instance import Instance
+from .load_shedding import Shedder
 from .mailbox import BatchTimer, Callers, Group, Reason, Skip
 from .slow_callers import SlowCallers
 
@@ -171,8 +172,8 @@ class Dispatcher:
                     self.calls.execute(instance, taken, running, span)
                 else:
                     self._skip(instance, taken)
-                if group.shedder is not None and isinstance(taken, ActorCall):
-                    self._end_run(instance, taken)
+                if group.shedder is not None:
+                    self._end_run(instance, group.shedder, taken)
                 if not has_slice and (mailbox.inbox or group.waiting):
                     has_slice = True
                     context.start_slice(span)
@@ -200,7 +201,7 @@ class Dispatcher:
                 current_task.local.set(None)
         if has_more:
             self._resume(instance)
-        elif mailbox.is_closed or (mailbox.is_draining and mailbox.is_drained):
+        elif mailbox.is_closed or mailbox.is_drained:
             self.on_stopped(instance)
 
     def _give_up_slice(self, instance: Instance) -> None:
@@ -238,8 +239,8 @@ class Dispatcher:
         mailbox = instance.mailbox
         if self._transport.unsent_bytes:
             self.slow_callers.update()
-        if finished is not None and finished.run is not None:
-            self._end_run(instance, finished)
+        if group is not None and group.shedder is not None:
+            self._end_run(instance, group.shedder, finished)
         while True:
             with instance.lock:
                 if finished is not None and group is not None:
@@ -256,13 +257,13 @@ class Dispatcher:
                 return None
             self._skip(instance, taken)
 
-    def _end_run(self, instance: Instance, call: ActorCall) -> None:
+    def _end_run(self, instance: Instance, shedder: Shedder, call: ActorCall | Skip | None) -> None:
         """Report the end of a call to its Shedder. Under overload, no message may wait."""
-        if (run := call.run) is None:
+        if not isinstance(call, ActorCall) or call.run is None:
             return
         is_cut_short = call.is_cancelled and (instance.spec.is_async or instance.loop is not None)
         with instance.lock:
-            is_shedding = run.shedder.finish(run, _now(), is_cut_short=is_cut_short)
+            is_shedding = shedder.finish(call.run, _now(), is_cut_short=is_cut_short)
         if is_shedding:
             self.context.runtime.sender.flush()
             # The timeout of a call from another node counts only from its arrival.

@@ -20,9 +20,9 @@ from collections import deque
 from math import inf
 from typing import NamedTuple
 
-from msgspec import Struct
-
 from zray.protocol import knobs
+
+from ..actor_call import Run
 
 _SAMPLES = 15
 _REPLY_S = 0.005
@@ -37,18 +37,6 @@ class Request(NamedTuple):
     method: str
     sent_at: float
     due_at: float
-
-
-class Run(Struct):
-    """A call with a deadline that has started."""
-
-    shedder: Shedder
-    method: str
-    timeout_s: float
-    started_at: float
-    due_at: float
-    shedding_since: float | None
-    """The start of the shedding, if the call is part of the backlog."""
 
 
 class Shedder:
@@ -76,7 +64,7 @@ class Shedder:
     def start(self, request: Request, now: float) -> Run:
         since = self._began_at if self.is_backlog(request.sent_at) else None
         timeout_s = request.due_at - request.sent_at
-        return Run(self, request.method, timeout_s, now, request.due_at, since)
+        return Run(request.method, timeout_s, now, request.due_at, since)
 
     def finish(self, run: Run, now: float, *, is_cut_short: bool) -> bool:
         """Record the end of a run, and return whether the shedding goes on.

@@ -328,11 +328,9 @@ class Mailbox:
             if self.policy_of is not None:
                 policy = self.policy_of(self.inbox[0])
                 target = self._group_of(policy)
-                if self._would_leave_batch(target, now):
-                    pass  # It is skipped alone, so that the batch can still be full.
-                elif not self._is_due(policy, now):
+                if not self._is_due(policy, now):
                     return None
-                elif batch := self._admit_batch(policy, now):
+                if batch := self._admit_batch(policy, now):
                     self._enqueue(target, batch)
                     continue
             call = self.pop()
@@ -348,8 +346,7 @@ class Mailbox:
             if has_room and target is group and call.client not in self.behind:
                 target.running[call] = ()
                 target.started_at = now
-                if call.deadline:
-                    self._start_run(target, call, now)
+                self._start_run(target, call, now)
                 return call
             self._enqueue(target, call)
 
@@ -712,11 +709,6 @@ class Mailbox:
 
     # -- Batches ---------------------------------------------------------------------------------
 
-    def _would_leave_batch(self, group: Group, now: float) -> bool:
-        if self._batch_len or self._due_len or group.shedder is None:
-            return False
-        return self._reason_of_deadline(group, self.inbox[0], now) is not None
-
     def _refill(self, group: Group, batch: ActorCall) -> None:
         """Fill a batch from the following ones, because a smaller one may take just as long."""
         assert self.policy_of is not None
@@ -735,6 +727,10 @@ class Mailbox:
         """Return False if the first call of the inbox waits for its batch to fill."""
         inbox, first = self.inbox, self.inbox[0]
         if self._due_len or policy is None or not policy.batch_size or first.returns == BATCHED:
+            return True
+        group = self._group_of(policy)
+        if group.shedder and not self._batch_len and self._reason_of_deadline(group, first, now):
+            self._due_len = 1  # It is skipped alone, so that the next batch can be full.
             return True
         assert self.policy_of is not None
         length, length_max = self._batch_len or 1, min(len(inbox), policy.batch_size)

@@ -100,6 +100,7 @@ PURE = (
     ),
     *("zray.options*", "zray.session*", "zray.protocol*", "zray.compat.legacy_arguments"),
     *("zray.actors.actor_call", "zray.actors.methods.batches", "zray.actors.methods.mailbox"),
+    "zray.actors.methods.load_shedding",
     *("zray.actors.recovery.commits", "zray.journal.cells"),
     "zray.cli.doctor_checks",
     *("zray.autoscaler.backlog", "zray.autoscaler.packing", "zray.autoscaler.policy"),

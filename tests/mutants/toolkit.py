@@ -48,8 +48,8 @@ TOOLKIT = (
     Fault(
         "deadlines: a worker starts an expired call",
         "actors/methods/mailbox.py",
-        "                return Reason.EXPIRED\n",
-        "                pass\n",
+        "if now >= request.due_at:",
+        "if False:",
         _DEADLINES + "caller_is_stopped",
     ),
     Fault(

@@ -58,7 +58,7 @@ def simulate(jobs, slots=1, *, interrupts=False, batch_size=0, is_journaled=Fals
             for each in members_of(call):
                 counts["timely" if now + REPLY_S < due_at[each.number - 1] else "late"] += 1
             if call.run is not None:
-                call.run.shedder.finish(call.run, now, is_cut_short=call.is_cancelled)
+                group.shedder.finish(call.run, now, is_cut_short=call.is_cancelled)
             mailbox.finish(group, call)
         while (taken := mailbox.take(group, now)) or (mailbox.timer and not group.running):
             if taken is None:
