@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING
 from zray import errors
 from zray.net.peer_dealers import LinkState
 from zray.net.peer_links import LINK_TIMEOUT_S_MIN
-from zray.protocol import knobs, peer_messages
-from zray.protocol.codec import encode
+from zray.protocol import knobs, messages, peer_messages
+from zray.protocol.codec import encode, kind_of
 from zray.protocol.ids import node_of
 from zray.protocol.link_packets import outbound_only_address
 from zray.protocol.peer_messages import BulkPort, NodeDetails
@@ -52,7 +52,7 @@ from .objects.remote_objects import RemoteObjects
 from .peers.acl_sync import KeyListSharing
 from .peers.deferred_messages import DeferredMessages
 from .peers.dispatch import handle
-from .peers.members import LostNode, Member, Members
+from .peers.members import TASKS, LostNode, Member, Members
 from .peers.membership import (
     Dial,
     DropMember,
@@ -99,6 +99,7 @@ _LOST_NODES_MAX = knobs.counts(16)
 _ENDED_JOBS_MAX = knobs.rebuilds(256, tiny=1)
 """The number of this node's ended jobs that are announced to a joining node. Older ones are
 forgotten only while every living node has a link, and so has been told."""
+_RUN = bytes((kind_of(messages.Run),))
 _PAUSED_POLL_S = 0.002
 """The polling interval while a sender is paused. No event signals that a link has drained."""
 _BACKLOG_POLL_S = 0.02  # The polling interval while a local process is behind.
@@ -644,8 +645,10 @@ class Cluster:
         if peer == destination_node:
             return self.members.send_header(destination_node, header, payloads)
         if peer in self.remote_workers:
+            sender = TASKS if header[1:2] == _RUN else b""
+            message = peer_messages.ToWorker(peer)
             return self.members.send(
-                destination_node, peer_messages.ToWorker(peer), (header, *payloads), send_by
+                destination_node, message, (header, *payloads), send_by, sender
             )
         return self.relays.send(peer, (header, *payloads))
 

@@ -387,7 +387,12 @@ def _open_cluster_io(
         zero_copy_bytes_min=LINK_ZERO_COPY_BYTES_MIN,
     )
     routes = Routes(router, dealers, address, is_driver=node.role is not Role.NODE)
-    links = PeerLinks(node.node_id, routes, has_transfer_connection=bulk.has_connection_from)
+    links = PeerLinks(
+        node.node_id,
+        routes,
+        has_transfer_connection=bulk.has_connection_from,
+        is_gateway=node.role is Role.GATEWAY,
+    )
     return ClusterIO(
         context=context,
         inbox=PeerInbox(routes, links),

@@ -221,7 +221,7 @@ def _register(node: Node, caller: Process, rpc: messages.Register) -> None:
     )
     object_recovery.on_local_object_created(node, process, object_id)
     if rpc.push and node.cluster is not None:
-        node.cluster.remote_objects.inline.push(node_of(holder), object_id)
+        node.cluster.remote_objects.inline.push(node_of(holder), object_id, process)
     if rpc.contained:
         object_recovery.on_refs_shared(node, process)
 

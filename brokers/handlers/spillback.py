@@ -20,7 +20,7 @@ from zray.protocol.ids import NodeId, node_of
 from zray.protocol.roles import Role
 from zray.store.started_calls import StartedCalls
 
-from ..peers.members import Members
+from ..peers.members import TASKS, Members
 from ..peers.validation import BreachError
 from ..processes.jobs import ends_with, is_actor_id, job_of
 from ..processes.registry import Process
@@ -65,6 +65,7 @@ _FROM_WORKER = Decoder([*WORK_MESSAGES, *WORK_RPCS])
 _START_ACTOR = Decoder([messages.StartActor])
 _START_ACTOR_KIND = bytes([kind_of(messages.StartActor)])
 """The second byte of its header. The first has the number of fields, which may grow."""
+_STEAL_KIND = bytes([kind_of(messages.StealRequest)])
 _CONTROL_MESSAGES = Decoder(
     (
         *(messages.StealRequest, messages.Superseded),
@@ -84,7 +85,10 @@ class _RemoteControlChannel:
         self.outbound_bytes = 0
 
     def queue(self, packed: bytes) -> None:
-        self._members.send(node_of(self._worker), peer_messages.ControlWorker(self._worker, packed))
+        message = peer_messages.ControlWorker(self._worker, packed)
+        # A fence would put all queued tasks ahead of other senders.
+        sender = TASKS if packed[1:2] == _STEAL_KIND else b""
+        self._members.send(node_of(self._worker), message, sender=sender)
 
 
 class SpillbackHandlers:
@@ -363,7 +367,7 @@ class SpillbackHandlers:
 
     def probe_worker(self, worker: bytes) -> None:
         """Ask the node of an unresponsive remote worker whether a signal has stopped the worker."""
-        self._members.send(node_of(worker), peer_messages.ProbeWorker(worker))
+        self._members.send(node_of(worker), peer_messages.ProbeWorker(worker), sender=TASKS)
 
     # -- granted workers -------------------------------------------------------------------------
 

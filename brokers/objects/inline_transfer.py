@@ -26,7 +26,7 @@ from zray.protocol.ids import NodeId, ObjectId
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
 from zray.protocol.outcome import ON_DISK
 
-from ..peers.members import Members
+from ..peers.members import TASKS, Members
 from .directory import ObjectDirectory
 from .store import Store
 from .types import Pull
@@ -145,11 +145,17 @@ class InlineTransfer:
 
     # -- PUSH ------------------------------------------------------------------------------------
 
-    def push(self, node: NodeId, object_id: ObjectId) -> None:
-        """Send a value to a node that is about to read it, if that is cheap."""
+    def push(self, node: NodeId, object_id: ObjectId, sender: bytes) -> None:
+        """Send a value to a node that is about to read it, if that is cheap.
+
+        Args:
+            sender: that of the task or the reply, so that the value stays ahead of it on the link.
+        """
         if payloads := self._value_for(node, object_id, EAGER_BYTES_MAX):
             attempt = self._directory.entries[object_id].attempt
-            self._members.send(node, peer_messages.Push(object_id, attempt), payloads)
+            self._members.send(
+                node, peer_messages.Push(object_id, attempt), payloads, sender=sender
+            )
 
     def push_arguments(self, node: NodeId, calls: Sequence[bytes]) -> None:
         """Push the large values that these tasks take by value. No other task shares those."""
@@ -162,7 +168,7 @@ class InlineTransfer:
                 object_ids = []
             for object_id in object_ids:
                 if not self._directory.is_foreign(object_id):
-                    self.push(node, object_id)
+                    self.push(node, object_id, TASKS)
 
     def on_push(self, source: NodeId, push: peer_messages.Push, value: Payload, now: float) -> None:
         """Cache a pushed value, unless the cache is full."""

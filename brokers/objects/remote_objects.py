@@ -11,6 +11,7 @@ import logging
 import os
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
@@ -226,12 +227,16 @@ class RemoteObjects:
 
     # -- sending ---------------------------------------------------------------------------------
 
-    def admit(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
+    def admit(
+        self, node: NodeId, header: bytes, payloads: tuple[Payload, ...], sender: bytes
+    ) -> bool:
         """Return whether a message may be sent now. If not, the barrier sends it later."""
         if self._directory.commands:
             self._perform()  # This iteration's ADD_REF and STORED_AT messages go first.
         return self.barrier.is_open or self.barrier.admit(
-            node, (header, payloads), len(header) + sum(map(len, payloads))
+            node,
+            partial(self._members.deliver, node, header, payloads, sender=sender),
+            len(header) + sum(map(len, payloads)),
         )
 
     def buffer_until_joined(
@@ -248,8 +253,8 @@ class RemoteObjects:
         return True
 
     def _send_ready(self) -> None:
-        for node, (header, payloads) in self.barrier.ready():
-            self._members.deliver(node, header, payloads)
+        for _node, deliver in self.barrier.ready():
+            deliver()
 
     # -- peer messages ---------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, TypeVar
 
 from msgspec import Struct
@@ -16,7 +17,7 @@ from msgspec import Struct
 from zray.errors import ClusterError
 from zray.protocol import knobs
 from zray.protocol.codec import encode, kinds_of
-from zray.protocol.ids import NodeId
+from zray.protocol.ids import NodeId, node_of
 from zray.protocol.link_packets import Lane
 from zray.protocol.peer_messages import (
     FindHeld,
@@ -42,6 +43,9 @@ _CONGESTED_MESSAGES = knobs.waits(100)
 """Messages that can wait do so while a lane's queue is longer than this."""
 _CONGESTED_BYTES = knobs.waits(1 << 20)
 """The same limit on the size of that queue."""
+TASKS = b"tasks"
+"""The sender of the tasks that this node gives to remote workers. If each worker took turns,
+all would be overdue together, and the scheduler would steal their tasks and send them again."""
 
 M = TypeVar("M", bound=PeerMessage)
 Q = TypeVar("Q", bound=Request)
@@ -158,15 +162,29 @@ class Members(dict[NodeId, Member]):
         message: PeerMessage,
         payloads: tuple[Payload, ...] = (),
         flush_by: float = 0.0,
+        sender: bytes = b"",
     ) -> bool:
         """Send to another node. Return False if it is gone or its link is full.
 
         Args:
             flush_by: the time until which the message may wait for others (PeerLinks.send()).
+            sender: the process whose turn the message takes, which lets others overtake it.
+                Otherwise a message about a worker follows that worker's messages or tasks.
         """
+        if not sender and (worker := getattr(message, "worker", None)):
+            self.fence(TASKS if node_of(worker) == node else worker)
         if message.uses_barrier:
-            return self.send_header(node, encode(message), payloads, flush_by)
-        return self.deliver(node, encode(message), payloads, message.lane, flush_by)
+            return self.send_header(node, encode(message), payloads, flush_by, sender)
+        return self.deliver(node, encode(message), payloads, message.lane, flush_by, sender)
+
+    def fence(self, sender: bytes) -> None:
+        """Make all later messages follow those that have been sent for a process so far."""
+        barrier = self._cluster.remote_objects.barrier
+        if self.links.has_backlog or barrier.waiting_bytes:
+            for node, member in self.items():
+                self.links.fence(member.link, sender)
+                if node in barrier.waiting_bytes:
+                    barrier.admit(node, partial(self.links.fence, member.link, sender))
 
     async def request(
         self, node: NodeId, message: Request, reply_type: type[R], timeout_s: float = math.inf
@@ -194,7 +212,8 @@ class Members(dict[NodeId, Member]):
     async def confirm_delivery(self, node: NodeId) -> bool:
         """Return whether a member has handled the earlier messages of its current link.
 
-        A lane is FIFO, so the reply to an empty request is a cumulative acknowledgement.
+        The node's own messages stay in order, so the reply to an empty request is a cumulative
+        acknowledgement. Those of a process need a fence() first.
         """
         try:
             await self.request(node, FindHeld(ids=[]), Held)
@@ -203,12 +222,17 @@ class Members(dict[NodeId, Member]):
         return True
 
     def send_header(
-        self, node: NodeId, header: bytes, payloads: tuple[Payload, ...], flush_by: float = 0.0
+        self,
+        node: NodeId,
+        header: bytes,
+        payloads: tuple[Payload, ...],
+        flush_by: float = 0.0,
+        sender: bytes = b"",
     ) -> bool:
         """Send a packed message, after earlier references have been counted by their owner
         nodes."""
-        if self._cluster.remote_objects.admit(node, header, payloads):
-            return self.deliver(node, header, payloads, _WORK, flush_by)
+        if self._cluster.remote_objects.admit(node, header, payloads, sender):
+            return self.deliver(node, header, payloads, _WORK, flush_by, sender)
         return True
 
     def deliver(
@@ -218,12 +242,13 @@ class Members(dict[NodeId, Member]):
         payloads: Sequence[Payload],
         lane: Lane = _WORK,
         flush_by: float = 0.0,
+        sender: bytes = b"",
     ) -> bool:
         """Send past the barrier, or buffer the message if the node has no link yet."""
         member = self.get(node)
         if member is None:
             return self._cluster.remote_objects.buffer_until_joined(node, header, tuple(payloads))
-        sent = self.links.send(member.link, header, payloads, lane, flush_by)
+        sent = self.links.send(member.link, header, payloads, lane, flush_by, sender)
         if not sent:
             self.mark_overflowed(node)
         return sent

@@ -4,6 +4,11 @@ An envelope from a local RPC stream (FORWARD) goes to the link of its destinatio
 an envelope from a link goes to its destination process. The relay reads only the two addresses, and
 verifies the source. Messages from one process to another stay in order.
 
+Processes take turns on a full link (zray/protocol/link_queue.py), so later messages of the node may
+overtake a process's envelopes and reports. An envelope changes no state in the receiving node, so
+that matters only for messages that tell a process that nothing more will come, or that name a call.
+The node puts a fence before those: at a death, at each RPC in _ORDERED, and after a cancel.
+
 For backpressure, the node stops reading from a process that sends more than a link can take. The
 link gets headroom for the last read, so that no number of senders can make it overflow. That pause
 would delay all callers of an actor, so the node first has it park the calls from that link.
@@ -23,6 +28,7 @@ from zray.protocol.buffers import LONG_BYTES
 from zray.protocol.codec import Decoder, encode, kind_of
 from zray.protocol.ids import NODE_PREFIX_BYTES, NodeId, ProcessId, node_of
 from zray.protocol.limits import ENVELOPE_BYTES_MAX, REPORT_DELAY_MAX_US
+from zray.protocol.packing import packb
 from zray.protocol.relay import check_envelope, open_forward
 from zray.protocol.roles import Role
 
@@ -46,6 +52,16 @@ _PARKED_POLL_S = 0.005
 _FINISHED = bytes((kind_of(messages.Finished),))
 _CALL, _REPLIES = kind_of(messages.Call), kind_of(messages.Replies)
 _CANCEL = kind_of(messages.CancelRequest)
+_ORDERED = tuple(
+    packb(kind_of(each))
+    for each in (
+        *(messages.Cancel, messages.KillActor, messages.HandOver, messages.Goodbye),
+        *(messages.ActorExit, messages.ActorCrashed, messages.ActorKilled, messages.ReloadActor),
+        *(messages.ActorUpgraded, messages.ActorLoadFailed, messages.QuiesceReply),
+        *(messages.CallsAnswered, messages.ReturnLease),
+    )
+)
+"""The RPCs whose effects on other nodes must follow the earlier envelopes of their process."""
 _REPORTS = Decoder([messages.Finished])
 RELAY = encode(peer_messages.Relay())
 """The header of every RELAY."""
@@ -103,7 +119,9 @@ class Relays:
             if forwards:
                 self.forward(process, forwards)
                 forwards = []
-            yield bytes(packed)
+            if (rpc := bytes(packed)).startswith(_ORDERED, 1):
+                self._members.fence(process.process_id)
+            yield rpc
         if forwards:
             self.forward(process, forwards)
 
@@ -152,13 +170,15 @@ class Relays:
         self._fan_in.forget(process.process_id)
         for outgoing in self.lineage_barrier.flush_process(process.process_id):
             self.send_now(outgoing)
+        self._members.fence(process.process_id)
 
     def send_now(self, outgoing: Outgoing, flush_by: float = 0.0) -> None:
         """Send a process's FORWARDs, in one RELAY per node, or send its report."""
         process, calls, requester = outgoing
         if requester is not None:
             report = peer_messages.FromWorker(process.process_id, bytes(calls[0]))
-            self._members.send(requester, report, flush_by=flush_by)
+            sender = b"" if report.packed.startswith(_ORDERED, 1) else process.process_id
+            self._members.send(requester, report, flush_by=flush_by, sender=sender)
             return
         by_node: dict[NodeId, list[Payload]] = {}
         for packed in calls:
@@ -175,12 +195,10 @@ class Relays:
                 self._members.links.has_backlog
                 or self._cluster.remote_objects.barrier.waiting_bytes
             ):
-                self._pause_if_full(process, node, sum(map(len, sealed)))
-                is_long = self._queued_bytes(node) > _PAUSE_BYTES // 2
-                if is_long and _REPLIES in map(relay.kind_of, sealed):
-                    self._loop.spawn(self._park_callers(process.process_id, node))
-            self._send_envelopes(node, sealed, flush_by)
+                self._apply_backpressure(process, node, sealed)
+            self._send_envelopes(node, sealed, flush_by, process.process_id)
             if _CANCEL in map(relay.kind_of, sealed):
+                self._members.fence(process.process_id)
                 cancels = [bytes(each) for each in sealed if relay.kind_of(each) == _CANCEL]
                 self._cancels.setdefault(node, {}).update(dict.fromkeys(cancels))
                 self._loop.spawn(self._confirm_cancels(node, cancels))
@@ -227,13 +245,24 @@ class Relays:
         self._parking.remove((process, node))
         self._cluster.node.sender.notify(process, messages.LinkBacklog(node, is_behind=False))
 
-    def _pause_if_full(self, process: Process, node: NodeId, nbytes: int) -> None:
-        """Pause a sender whose link is filling up, so that a burst does not overflow the link."""
-        if node in self._members and self._queued_bytes(node) + nbytes > _PAUSE_BYTES:
+    def _apply_backpressure(self, process: Process, node: NodeId, sealed: list[Payload]) -> None:
+        """Pause a sender that fills its link, so that a burst does not overflow the link."""
+        if (member := self._members.get(node)) is None:
+            return
+        links = self._members.links
+        nbytes = sum(map(len, sealed))
+        queued_bytes = self._queued_bytes(node)
+        held_bytes = self._cluster.remote_objects.barrier.waiting_bytes.get(node, 0)
+        ahead_bytes = held_bytes + links.bytes_ahead(member.link, process.process_id)
+        # The turn of a light sender comes soon, however much the others have queued.
+        is_heavy = ahead_bytes + nbytes > _PAUSE_BYTES // 16
+        if queued_bytes + nbytes > _PAUSE_BYTES:
             self._headroom_bytes[node] = headroom = self._headroom_bytes.get(node, 0) + nbytes
-            self._members.links.set_headroom(self._members[node].link, headroom)
-            if process.rpc_stream is not None:
+            links.set_headroom(member.link, headroom)
+            if is_heavy and process.rpc_stream is not None:
                 self._pause(process, node)
+        if is_heavy and queued_bytes > _PAUSE_BYTES // 2 and _REPLIES in map(relay.kind_of, sealed):
+            self._loop.spawn(self._park_callers(process.process_id, node))
 
     def _pause(self, process: Process, node: NodeId) -> None:
         assert process.rpc_stream is not None
@@ -290,17 +319,17 @@ class Relays:
             source: a local process on whose behalf the node sends, or None for the node itself.
         """
         sealed = relay.seal(destination, source or self._node, parts)
-        return self._send_envelopes(node_of(destination), sealed)
+        return self._send_envelopes(node_of(destination), sealed, sender=source or b"")
 
     def _send_envelopes(
-        self, node: NodeId, sealed: Sequence[Payload], flush_by: float = 0.0
+        self, node: NodeId, sealed: Sequence[Payload], flush_by: float = 0.0, sender: bytes = b""
     ) -> bool:
         send = self._members.send_header
         if len(sealed) == 1:
-            return send(node, RELAY, tuple(sealed), flush_by)
+            return send(node, RELAY, tuple(sealed), flush_by, sender)
         sent = True
         for group in _grouped(sealed):
-            sent = send(node, RELAY, tuple(group), flush_by) and sent
+            sent = send(node, RELAY, tuple(group), flush_by, sender) and sent
         return sent
 
     def _on_relay(self, peer: NodeId, _message: peer_messages.Relay, *payloads: Payload) -> None:

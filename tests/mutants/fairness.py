@@ -28,4 +28,32 @@ FAIRNESS = (
         "",
         _RENEWALS + "ended_subscribers",
     ),
+    Fault(
+        "turns: a sender overtakes the node's messages",
+        "zray/protocol/link_queue.py",
+        "if isinstance(flow, bytes) and own and",
+        "if False and own and",
+        "tests/property/test_link_turns.py -k follows",
+    ),
+    Fault(
+        "turns: a death overtakes the replies of its process",
+        "brokers/peers/relay.py",
+        "        self._members.fence(process.process_id)\n\n    def send_now",
+        "\n    def send_now",
+        "tests/sim/test_traffic.py -k notice_of_a_death",
+    ),
+    Fault(
+        "turns: an actor's exit overtakes its replies",
+        "brokers/peers/relay.py",
+        "messages.ActorExit, messages.ActorCrashed",
+        "messages.ActorCrashed",
+        "tests/sim/test_traffic.py -k notice_of_a_death",
+    ),
+    Fault(
+        "turns: a window stays small after the path has got longer",
+        "zray/protocol/link_streams.py",
+        "if ahead_bytes <= 2 * _LEAST_WINDOW_BYTES or",
+        "if not self._base_s or",
+        "tests/property/test_link_turns.py -k window_fills",
+    ),
 )

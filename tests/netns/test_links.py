@@ -260,3 +260,55 @@ def test_two_drivers_behind_nat_that_reach_different_nodes_call_each_other(hosts
         next_turn(caller)
         assert host.reset_connections()
     finish(caller)
+
+
+SMALL_CALLS = """
+    import sys, numpy, zray
+    zray.init()
+
+    @zray.remote(resources={"worker": 0.1}, num_cpus=0)
+    class Store:
+        count = 0
+
+        def take(self, _array):
+            self.count += 1
+
+        def give(self, size):
+            return numpy.ones(size, "u1")
+
+        def taken(self):
+            return self.count
+
+    @zray.remote(resources={"head": 0.1}, num_cpus=0)
+    class Other:
+        def start(self, store, size, count, way):
+            call = store.take if way == "in" else store.give
+            value = numpy.ones(size, "u1") if way == "in" else size
+            zray.get(call.remote(value))
+            self.refs = [call.remote(value) for _ in range(count)]
+            zray.get(self.refs[0])
+
+        def pending(self):
+            return len(zray.wait(self.refs, num_returns=len(self.refs), timeout=0)[1])
+
+        def finish(self):
+            zray.get(self.refs)
+
+    store, service, other = Store.remote(), Store.remote(), Other.remote()
+    zray.get(service.taken.remote())
+    for size, way in (20_000, "in"), (2_000_000, "in"), (20_000, "out"):
+        count = 16_000_000 // size
+        zray.get(other.start.remote(store, size, count, way))
+        before = zray.get(other.pending.remote())
+        zray.get(service.taken.remote())
+        after = zray.get(other.pending.remote())
+        assert after > 0 and before - after <= count // 4, (size, way, before, after)
+        zray.get(other.finish.remote())
+"""
+
+
+def test_a_small_call_overtakes_the_arrays_of_another_process(hosts):
+    head, worker = hosts.add("head"), hosts.add("worker", mbit=40)
+    head.start_head()
+    worker.join(head)
+    head.python(SMALL_CALLS).wait(120)

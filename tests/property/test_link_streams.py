@@ -6,10 +6,10 @@ from collections import deque
 import pytest
 
 from zray.protocol.link_packets import ACK, Lane
+from zray.protocol.link_queue import Message
 from zray.protocol.link_streams import (
     ACKS_PER_WINDOW,
     WINDOW_BYTES,
-    Message,
     ReceiveStream,
     SendStream,
 )
@@ -37,7 +37,9 @@ class World:
         message = Message(bytes([lane]) + self.rng.randbytes(8), (), size)
         if self.sender.admit(message):
             self.transmit([(self.sender.sent - 1, message)])
-        elif not self.sender.enqueue(message, lane):
+        elif self.sender.enqueue(message, lane):
+            self.transmit(self.sender.fill_window())
+        else:
             return
         self.accepted[lane].append(message)
 

@@ -100,3 +100,29 @@ def test_a_sender_that_is_paused_for_a_full_link_loses_no_object(cluster, use):
         cluster.world.after(0.5, "fault", heal)
         assert use(keeper, sink, here) == NBYTES
         assert cluster.run_until(lambda: was_paused) == [True]
+
+
+@pytest.mark.reaches("protocol.link_streams.WINDOW_BYTES", 4096)
+@pytest.mark.parametrize("end", ["exit", "crash"])
+@scenario
+def test_the_notice_of_a_death_follows_the_replies_that_wait_for_a_link(cluster, end):
+    head, far = cluster.start(), cluster.start()
+    with cluster.driver(head):
+        log = programs.create_on(far, **programs.near(far, soft=False))
+        pid = zray.get(log.pid.remote())
+        log.add.remote(bytes(8000), 0.1)
+        replies = []
+        for _ in range(8):
+            log.add.remote(seconds=0.02)  # Each reply is a message of its own.
+            replies.append(log.all.remote())
+        last = log.leave.remote() if end == "exit" else log.add.remote(seconds=5)
+        cluster.sleep(0.05)
+        cluster.partition(head, far)
+        cluster.sleep(0.35)
+        if end == "crash":
+            cluster.kill(cluster.worker(pid))
+        cluster.sleep(0.1)
+        cluster.heal()
+        assert [*map(len, zray.get(replies))] == [*range(3, 11)]
+        with pytest.raises(zray.errors.ActorDiedError):
+            zray.get(last)

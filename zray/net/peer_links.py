@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 
 from zray.errors import SecurityError
 from zray.protocol import knobs
@@ -30,7 +30,8 @@ from zray.protocol.ids import NodeId
 from zray.protocol.link_batches import BATCH_BYTES, pack_batch
 from zray.protocol.link_fragments import split_message
 from zray.protocol.link_packets import MARKER, PREFIX, TIMESTAMP, Lane
-from zray.protocol.link_streams import OVERHEAD_BYTES, Message, RoundTrip, SendStream
+from zray.protocol.link_queue import Message
+from zray.protocol.link_streams import OVERHEAD_BYTES, RoundTrip, SendStream
 
 from .link_routes import CONTROL, ReturnPath, Route, Routes
 from .peer_dealers import LINK_BACKLOG_BYTES_MAX, LinkEvent, LinkState
@@ -61,7 +62,9 @@ _WORK, _LEASE = Lane.WORK, Lane.LEASE
 class _Link:
     """The stream to one peer, and its current route."""
 
-    def __init__(self, name: bytes, endpoint: str, keys: tuple[bytes, ...], limit: int) -> None:
+    def __init__(
+        self, name: bytes, endpoint: str, keys: tuple[bytes, ...], stream: SendStream
+    ) -> None:
         self.name = name
         self.endpoint = endpoint
         self.server_keys = keys
@@ -71,7 +74,7 @@ class _Link:
         self.peer = packets.ANY_NODE
         """The only node that may receive the stream, once it is known."""
         self.id = os.urandom(packets.STREAM_ID_BYTES)
-        self.stream = SendStream(limit)
+        self.stream = stream
         self.batch: list[Message] = []
         """The messages in the window that wait for flush()."""
         self.batch_start = self.batch_bytes = 0
@@ -110,6 +113,7 @@ class PeerLinks:
         backlog_bytes_max: the limit on the messages that wait in one lane of one link.
         has_transfer_connection: returns whether a node is connected to this node's transfer port.
             Call events() after that has changed.
+        is_gateway: whether this node is a gateway, whose fragments no node accepts.
     """
 
     def __init__(
@@ -119,7 +123,9 @@ class PeerLinks:
         *,
         backlog_bytes_max: int = LINK_BACKLOG_BYTES_MAX,
         has_transfer_connection: Callable[[NodeId], bool] = lambda _node: False,
+        is_gateway: bool = False,
     ) -> None:
+        self._split = None if is_gateway else split_message
         self._has_transfer_connection = has_transfer_connection
         self._port_closed: set[_Link] = set()
         self.own = own
@@ -155,7 +161,8 @@ class PeerLinks:
         self._begin(name, endpoint, keys)
 
     def _begin(self, name: bytes, endpoint: str, keys: tuple[bytes, ...]) -> None:
-        link = _Link(name, endpoint, keys, self._backlog_bytes_max)
+        stream = SendStream(self._backlog_bytes_max, split=self._split)
+        link = _Link(name, endpoint, keys, stream)
         self._links[name] = self._by_stream[link.id] = link
         self._reroute(link)
 
@@ -212,6 +219,9 @@ class PeerLinks:
         The kernel discards unsent data if an acknowledgement arrives for a closed socket.
         """
         routes, deadline = self._routes, time.monotonic() + linger_ms / 1000
+        for link in self._links.values():  # The waiting messages get no later turn.
+            link.stream.window.nbytes = link.stream.window.bytes_max
+            self._transmit(link, link.stream.fill_window())
         for link in [*filter(self._is_between_drivers, self._links.values())]:
             self._forget(link)  # A node stops forwarding when its own link to this driver ends.
         awaited = {each.id: each.route for each in self._links.values() if each.stream.acked}
@@ -256,6 +266,17 @@ class PeerLinks:
         link = self._links.get(name)
         return (0, 0) if link is None else link.stream.queued(lane)
 
+    def bytes_ahead(self, name: bytes, sender: bytes) -> int:
+        """Return the size of the queued messages that a sender's next one cannot overtake."""
+        link = self._links.get(name)
+        sizes = {} if link is None else link.stream.backlog.flow_bytes
+        return sizes.get(sender, 0) + sizes.get(_WORK, 0)
+
+    def fence(self, name: bytes, sender: bytes) -> None:
+        """Make all later messages of Lane.WORK follow those that a sender has queued."""
+        if (link := self._links.get(name)) is not None:
+            link.stream.backlog.fence(sender)
+
     def set_headroom(self, name: bytes, nbytes: int) -> None:
         """Let a link's backlog exceed its limit by the last messages of paused senders."""
         if (link := self._links.get(name)) is not None:
@@ -282,6 +303,7 @@ class PeerLinks:
         payloads: Sequence[Payload] = (),
         lane: Lane = _WORK,
         flush_by: float = 0.0,
+        sender: bytes = b"",
     ) -> bool:
         """Queue a message for flush(). The caller must not modify the payloads afterwards.
 
@@ -290,6 +312,7 @@ class PeerLinks:
         Args:
             flush_by: the monotonic time until which the message may wait for others (corking). A
                 later message that is due earlier takes it along.
+            sender: the process whose turn the message takes (zray/protocol/link_queue.py).
 
         Returns False if the link is unknown or the lane is full. A large message is fragmented.
         """
@@ -299,22 +322,20 @@ class PeerLinks:
         if lane is _LEASE and self._send_datagram(link, header, payloads):
             return True
         nbytes = OVERHEAD_BYTES + len(header) + sum(map(len, payloads))
-        if nbytes > LINK_FRAME_BYTES_MAX:
-            self.has_backlog = True
-            is_queued = link.stream.enqueue_fragments(
-                split_message((header, *payloads), lane), lane
-            )
-            self._transmit(link, link.stream.fill_window())
-            return is_queued
         message, stream = Message(header, payloads, nbytes), link.stream
-        if not stream.admit(message):
-            self.has_backlog = True
-            if not stream.enqueue(message, lane):
-                knobs.reached("LINK_BACKLOG_BYTES_MAX")
-                return False
+        if stream.admit(message):
+            self._add_to_batch(link, stream.sent - 1, message, flush_by)
+            if stream.window.on_transmit(nbytes):
+                self._signal(link, packets.PROBE)
             return True
-        self._add_to_batch(link, stream.sent - 1, message, flush_by)
-        return True
+        self.has_backlog = True
+        if nbytes > LINK_FRAME_BYTES_MAX:
+            stream.backlog.fence(sender)
+            is_queued = stream.enqueue_fragments(split_message(message, lane), lane)
+        elif not (is_queued := stream.enqueue(message, lane, sender)):
+            knobs.reached("LINK_BACKLOG_BYTES_MAX")
+        self._transmit(link, stream.fill_window())
+        return is_queued
 
     def _add_to_batch(self, link: _Link, number: int, message: Message, flush_by: float) -> None:
         if not link.batch:
@@ -349,17 +370,28 @@ class PeerLinks:
     def _prefix(self, link: _Link, kind: int, number: int) -> bytes:
         return PREFIX.pack(MARKER, kind, self.own, link.peer, link.id, link.stream.epoch, number)
 
-    def _transmit(self, link: _Link, messages: Iterable[tuple[int, Message]]) -> None:
+    def _transmit(self, link: _Link, messages: Sequence[tuple[int, Message]]) -> None:
+        ahead_bytes = link.stream.unacked_bytes - sum(each.nbytes for _number, each in messages)
         for number, message in messages:
             self._add_to_batch(link, number, message, 0.0)
+            ahead_bytes += message.nbytes
+            if link.stream.window.on_transmit(message.nbytes):
+                self._probe(link, number + 1, ahead_bytes)
 
     def _signal(self, link: _Link, kind: int) -> None:
+        if kind == packets.PROBE:
+            self._probe(link, link.stream.sent, link.stream.unacked_bytes)
+            return
         self._send_batch(link)
         if link.route is not None and link.stream.sent:
-            packet = self._prefix(link, kind, link.stream.sent)
-            if kind == packets.PROBE:
-                link.probed_at = time.monotonic()
-                packet += TIMESTAMP.pack(link.probed_at)
+            self._routes.send(link.route, self._prefix(link, kind, link.stream.sent))
+
+    def _probe(self, link: _Link, sent: int, ahead_bytes: int) -> None:
+        self._send_batch(link)
+        if link.route is not None and sent:
+            link.probed_at = time.monotonic()
+            link.stream.window.on_probe(ahead_bytes, link.probed_at)
+            packet = self._prefix(link, packets.PROBE, sent) + TIMESTAMP.pack(link.probed_at)
             self._routes.send(link.route, packet)
 
     def _send_datagram(self, link: _Link, header: bytes, payloads: Sequence[Payload]) -> bool:
@@ -462,7 +494,8 @@ class PeerLinks:
             link.peer = source
             if len(packet) == PREFIX.size + TIMESTAMP.size:
                 (sent_at,) = TIMESTAMP.unpack_from(packet, PREFIX.size)
-                link.round_trip.on_echo(sent_at, time.monotonic())
+                link.round_trip.on_echo(sent_at, now := time.monotonic())
+                link.stream.window.on_echo(sent_at, now)
             self._transmit(link, link.stream.on_ack(number))
         elif kind == packets.GAP and (lost := link.stream.on_gap(epoch, number)) is not None:
             self._transmit(link, lost)

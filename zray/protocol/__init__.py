@@ -25,8 +25,9 @@ No module of this package opens a socket, reads a clock or draws a random number
     labels.py             Label selectors for nodes.
     limits.py             All limits, timeouts and sizes.
     link_batches.py       The messages that share one packet.
-    link_fragments.py     Fragments and reassembles the messages that exceed a frame.
+    link_fragments.py     Fragments and reassembles the messages that are too long.
     link_packets.py       The packets that carry peer messages.
+    link_queue.py         Fair queueing of the messages that wait for a link.
     link_streams.py       The two ends of a resumable stream of such packets.
     log_lines.py          The prefixes of the lines that workers print.
     messages.py           The messages within a node.

@@ -1,7 +1,8 @@
-"""Fragments and reassembles the messages that exceed the frame limit of a peer link.
+"""Fragments and reassembles the messages that exceed the frame limit or the window of a link.
 
-A fragment is a stream message with an empty header and two payloads: its lane with a "more
-fragments" flag, and its data. Lanes take turns in a stream, so each is reassembled separately.
+A fragment is a stream message with an empty header and two payloads: its channel with a "more
+fragments" flag, and its data. Flows take turns in a stream, so each channel is reassembled
+separately.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from zray.errors import RemoteProtocolError
 
 from . import knobs
 from .buffers import Buffer
-from .link_packets import Lane
-from .link_streams import FRAGMENTED_BYTES_MAX, OVERHEAD_BYTES, Message
+from .link_queue import Message
+from .link_streams import FRAGMENTED_BYTES_MAX, OVERHEAD_BYTES
 from .relay import FRAMES_MAX
 
 _FRAGMENT_BYTES = knobs.waits(1 << 20)
@@ -25,12 +26,14 @@ _Frames = Annotated[list[bytes], msgspec.Meta(min_length=1, max_length=FRAMES_MA
 _decode = msgspec.msgpack.Decoder(_Frames).decode
 
 
-def split_message(frames: Sequence[Buffer], lane: Lane) -> list[Message]:
+def split_message(message: Message, channel: int, piece_bytes: int = 0) -> list[Message]:
     """Return the fragments of a message in order."""
-    body, fragments = memoryview(msgspec.msgpack.encode(frames)), list[Message]()
-    for start in range(0, len(body), _FRAGMENT_BYTES):
-        data = body[start : start + _FRAGMENT_BYTES]
-        tag = bytes((list(Lane).index(lane), start + len(data) < len(body)))
+    body = memoryview(msgspec.msgpack.encode((message.header, *message.payloads)))
+    piece_bytes = piece_bytes or _FRAGMENT_BYTES
+    fragments: list[Message] = []
+    for start in range(0, len(body), piece_bytes):
+        data = body[start : start + piece_bytes]
+        tag = bytes((channel, start + len(data) < len(body)))
         fragments.append(Message(b"", (tag, data), OVERHEAD_BYTES + len(tag) + len(data)))
     if len(fragments) > 1:
         knobs.reached("_FRAGMENT_BYTES")
@@ -50,11 +53,11 @@ class Reassembler:
             RemoteProtocolError: the fragment is malformed, or the message is too large.
         """
         try:
-            (lane, has_more), data = payloads
+            (channel, has_more), data = payloads
             if sum(map(len, self._partial.values())) + len(data) > FRAGMENTED_BYTES_MAX:
                 knobs.reached("FRAGMENTED_BYTES_MAX")
                 raise RemoteProtocolError(f"fragments exceed {FRAGMENTED_BYTES_MAX} bytes")
-            self._partial.setdefault(lane, bytearray()).extend(data)
-            return [] if has_more else [*_decode(self._partial.pop(lane))]
+            self._partial.setdefault(channel, bytearray()).extend(data)
+            return [] if has_more else [*_decode(self._partial.pop(channel))]
         except (ValueError, msgspec.DecodeError) as error:
             raise RemoteProtocolError(f"a fragment is malformed: {error}") from None

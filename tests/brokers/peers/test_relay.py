@@ -25,7 +25,8 @@ from zray.protocol import messages, peer_messages
 from zray.protocol.codec import encode, kind_of
 from zray.protocol.ids import node_id, process_id
 from zray.protocol.link_packets import Lane
-from zray.protocol.link_streams import Message, SendStream
+from zray.protocol.link_queue import Message
+from zray.protocol.link_streams import SendStream
 from zray.protocol.relay import Reassembly, seal
 
 HERE, B, C = node_id(b"here"), node_id(b"bbbb"), node_id(b"cccc")
@@ -63,6 +64,8 @@ class World:
         }
         links: Any = Stub(queued=lambda link: (0, self.queued[link]), has_backlog=True)
         links.set_headroom = Mock()
+        links.fence = Mock()
+        links.bytes_ahead = lambda link, _sender: self.queued[link]
         loop: Any = Mock(modify=self.listening.__setitem__, now=1.0)
         self.loop = loop
         cluster = Mock(links=links, node=Mock(node_id=HERE, loop=loop))
@@ -78,7 +81,9 @@ class World:
         self.node = cluster.node
         self.relays = Relays(cluster, self.ended.append)
 
-    def _send(self, node: bytes, header: bytes, sealed: tuple[bytes, ...], flush_by=0.0) -> bool:
+    def _send(
+        self, node: bytes, header: bytes, sealed: tuple[bytes, ...], flush_by=0.0, sender=b""
+    ) -> bool:
         self.flush_by.append(flush_by)
         self.sent.append((node, header, list(sealed)))
         return True
@@ -267,9 +272,10 @@ def test_messages_behind_the_borrow_barrier_pause_their_sender(world):
 def test_the_last_reads_of_many_senders_do_not_overflow_a_link(world):
     stream, links = SendStream(LINK_BACKLOG_BYTES_MAX), world.members.links
     links.queued = lambda _link: stream.queued(Lane.WORK)
+    links.bytes_ahead = lambda _link, _sender: stream.queued(Lane.WORK)[1]
     links.set_headroom = lambda _link, nbytes: setattr(stream, "headroom_bytes", nbytes)
 
-    def send(_node, header, sealed, _flush_by):
+    def send(_node, header, sealed, _flush_by, _sender):
         assert stream.enqueue(Message(header, (), sum(map(len, sealed))), Lane.WORK)
 
     world.members.send_header = send
@@ -281,6 +287,27 @@ def test_the_last_reads_of_many_senders_do_not_overflow_a_link(world):
         stream.on_ack(stream.sent)
     world.relays.resume()
     assert (world.relays.paused, stream.headroom_bytes) == ([], 0)
+
+
+def test_a_light_sender_is_not_paused_for_the_backlog_of_another(world):
+    world.queued[B] = LINK_BACKLOG_BYTES_MAX
+    world.members.links.bytes_ahead = lambda _link, sender: world.queued[B] * (sender == ME)
+    for each in (ME, YOU):
+        world.forward(each, *seal(AT_B, each, [REPLY]))
+    assert world.listening == {0: 0}
+    (parking,) = world.loop.spawn.call_args_list
+    parking.args[0].close()
+
+
+def test_a_fence_waits_in_the_borrow_barrier_behind_the_messages_of_its_sender(world):
+    world.barrier.ref_added(C)
+    world.barrier.admit(B, "a reply", 1)
+    world.members.fence(ME)
+    world.members.links.fence.reset_mock()
+    world.barrier.acknowledged(C, 1)
+    _reply, (_node, fence) = world.barrier.ready()
+    fence()
+    world.members.links.fence.assert_called_once_with(B, ME)
 
 
 def test_paused_senders_resume_if_the_peer_is_lost_and_are_forgotten_if_they_die(world):
@@ -389,7 +416,7 @@ def test_only_a_short_reply_to_a_slow_fan_out_waits(world, call_s, to, reply, de
     world.deliver(B, say(AT_B, ME, call()) + say(AT_B, YOU, call()))
     world.loop.now += call_s
     world.forward(ME, *seal(to, ME, reply))
-    assert send.call_args.args[-1] == pytest.approx(world.loop.now + delay_s if delay_s else 0)
+    assert send.call_args.args[-2] == pytest.approx(world.loop.now + delay_s if delay_s else 0)
 
 
 @pytest.mark.parametrize("other_dies", [False, True])
@@ -402,7 +429,7 @@ def test_the_last_reply_to_a_fan_out_leaves_at_once(world, other_dies):
     else:
         world.forward(ME, *say(ME, AT_B, REPLY))
     world.forward(YOU, *say(YOU, AT_B, REPLY))
-    assert send.call_args.args[-1] == 0
+    assert send.call_args.args[-2] == 0
 
 
 def test_a_new_link_does_not_continue_a_message_of_the_old_one():

@@ -20,7 +20,7 @@ from zray.net.peer_router import PeerRouter
 from zray.net.resolver import Resolver
 from zray.protocol import link_packets as packets
 from zray.protocol.link_packets import Lane
-from zray.protocol.link_streams import WINDOW_BYTES, RoundTrip
+from zray.protocol.link_streams import RoundTrip
 from zray.protocol.packing import packb
 
 
@@ -131,7 +131,7 @@ def test_a_full_link_is_bounded_and_does_not_delay_a_lease(peers, keys):
     accepted = 0
     while one.links.send(two.id, b"call", [bytes(100_000)]):
         accepted += 1
-    assert 0.95 < accepted * 100_000 / (WINDOW_BYTES + (4 << 20)) < 1.05
+    assert 0.95 < accepted * 100_000 / (4 << 20) < 1.1
     assert one.links.send(two.id, b"renew", (), Lane.LEASE)
     one.is_running = False  # It reads no acknowledgement, so its window stays full.
     peers.until(lambda: b"renew" in two.headers)
