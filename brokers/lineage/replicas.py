@@ -26,6 +26,7 @@ from zray.protocol.ids import NodeId, ProcessId
 from zray.protocol.limits import LINEAGE_COPIES, LINEAGE_MESSAGE_BYTES_MAX
 from zray.protocol.roles import Role
 
+from ..peers.members import TASKS
 from ..processes.loop import SWEEP_S
 from ..storage.lineage_log import LineageLog, record_count, unpack_blob
 from .inherited_index import LineageIndex
@@ -186,7 +187,9 @@ class LineageReplicas:
                 elif isinstance(command, EndLineage):
                     incarnation = self._membership.incarnation
                     self._members.send(
-                        command.node, peer_messages.LineageEnded(incarnation, command.job)
+                        command.node,
+                        peer_messages.LineageEnded(incarnation, command.job),
+                        sender=TASKS,
                     )
         if self.replication.first_backup != self._first_backup:
             self._first_backup = self.replication.first_backup
@@ -211,6 +214,7 @@ class LineageReplicas:
             command.node,
             peer_messages.Lineage(incarnation, command.job, [*positions, end], bytes_max),
             payloads=tuple(blobs),
+            sender=TASKS,
         ):
             size = 0
         self.replication.on_sent(command.node, command.job, size)

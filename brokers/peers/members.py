@@ -44,8 +44,8 @@ _CONGESTED_MESSAGES = knobs.waits(100)
 _CONGESTED_BYTES = knobs.waits(1 << 20)
 """The same limit on the size of that queue."""
 TASKS = b"tasks"
-"""The sender of the tasks that this node gives to remote workers. If each worker took turns,
-all would be overdue together, and the scheduler would steal their tasks and send them again."""
+"""The sender of the tasks that this node gives to remote workers, and of their lineage. With turns
+of its own, that copy of their arguments would take half of a full link."""
 
 M = TypeVar("M", bound=PeerMessage)
 Q = TypeVar("Q", bound=Request)
