@@ -47,7 +47,7 @@ FAIRNESS = (
         "brokers/peers/relay.py",
         "messages.ActorExit, messages.ActorCrashed",
         "messages.ActorCrashed",
-        "tests/sim/test_traffic.py -k notice_of_a_death",
+        "tests/brokers/peers/test_relay.py -k is_fenced",
     ),
     Fault(
         "turns: a window stays small after the path has got longer",

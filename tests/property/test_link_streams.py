@@ -6,10 +6,10 @@ from collections import deque
 import pytest
 
 from zray.protocol.link_packets import ACK, Lane
-from zray.protocol.link_queue import Message
 from zray.protocol.link_streams import (
     ACKS_PER_WINDOW,
     WINDOW_BYTES,
+    Message,
     ReceiveStream,
     SendStream,
 )

@@ -8,8 +8,7 @@ import pytest
 
 from zray.protocol.link_fragments import Reassembler, split_message
 from zray.protocol.link_packets import Lane
-from zray.protocol.link_queue import Message
-from zray.protocol.link_streams import SendStream, Window
+from zray.protocol.link_streams import Message, SendStream, Window
 
 NODE = b""
 SENDERS = [NODE, b"a", b"b", b"c"]

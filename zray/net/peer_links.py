@@ -30,8 +30,7 @@ from zray.protocol.ids import NodeId
 from zray.protocol.link_batches import BATCH_BYTES, pack_batch
 from zray.protocol.link_fragments import split_message
 from zray.protocol.link_packets import MARKER, PREFIX, TIMESTAMP, Lane
-from zray.protocol.link_queue import Message
-from zray.protocol.link_streams import OVERHEAD_BYTES, RoundTrip, SendStream
+from zray.protocol.link_streams import OVERHEAD_BYTES, Message, RoundTrip, SendStream
 
 from .link_routes import CONTROL, ReturnPath, Route, Routes
 from .peer_dealers import LINK_BACKLOG_BYTES_MAX, LinkEvent, LinkState

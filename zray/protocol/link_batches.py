@@ -16,7 +16,7 @@ from zray.errors import RemoteProtocolError
 
 from . import knobs
 from .buffers import LONG_BYTES, Buffer
-from .link_queue import Message
+from .link_streams import Message
 
 BATCH_BYTES = knobs.waits(256 * 1024, tiny=2048)
 """A batch is full once its messages are charged this much. Further messages go into the next

@@ -16,8 +16,7 @@ from zray.errors import RemoteProtocolError
 
 from . import knobs
 from .buffers import Buffer
-from .link_queue import Message
-from .link_streams import FRAGMENTED_BYTES_MAX, OVERHEAD_BYTES
+from .link_streams import FRAGMENTED_BYTES_MAX, OVERHEAD_BYTES, Message
 from .relay import FRAMES_MAX
 
 _FRAGMENT_BYTES = knobs.waits(1 << 20)

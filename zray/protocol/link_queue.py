@@ -11,22 +11,15 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections import deque
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
-
-from msgspec import Struct
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, NamedTuple
 
 from .link_packets import Lane
 
+if TYPE_CHECKING:
+    from .link_streams import Message
+
 FlowId = Lane | bytes
-
-
-class Message(Struct, gc=False):
-    """A peer message, and the size that it is charged."""
-
-    header: bytes
-    payloads: Sequence[bytes | memoryview]
-    nbytes: int
 
 
 class _Entry(NamedTuple):

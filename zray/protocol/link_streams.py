@@ -18,11 +18,13 @@ The classes are state machines without I/O. link_packets.py defines the packets.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+
+from msgspec import Struct
 
 from . import knobs
 from .link_packets import ACK, GAP, Lane
-from .link_queue import FairQueue, FlowId, Message
+from .link_queue import FairQueue, FlowId
 
 WINDOW_BYTES = knobs.waits(8 * 1024 * 1024, tiny=4096)
 """The limit on unacknowledged data, which fills a link of 1 Gbit/s at a round trip of 60 ms. The
@@ -42,6 +44,14 @@ ROUND_TRIP_WINDOW_S = 1.0
 """A sample of the round trip counts until there is one that is this much newer."""
 _SAMPLES_MAX = knobs.rebuilds(32, tiny=1)
 """The number of samples of the round trip. A new one replaces the oldest."""
+
+
+class Message(Struct, gc=False):
+    """A peer message, and the size that it is charged."""
+
+    header: bytes
+    payloads: Sequence[bytes | memoryview]
+    nbytes: int
 
 
 class Window:

@@ -25,8 +25,8 @@ from zray.protocol import messages, peer_messages
 from zray.protocol.codec import encode, kind_of
 from zray.protocol.ids import node_id, process_id
 from zray.protocol.link_packets import Lane
-from zray.protocol.link_queue import Message
-from zray.protocol.link_streams import SendStream
+from zray.protocol.link_streams import Message, SendStream
+from zray.protocol.packing import packb
 from zray.protocol.relay import Reassembly, seal
 
 HERE, B, C = node_id(b"here"), node_id(b"bbbb"), node_id(b"cccc")
@@ -297,6 +297,15 @@ def test_a_light_sender_is_not_paused_for_the_backlog_of_another(world):
     assert world.listening == {0: 0}
     (parking,) = world.loop.spawn.call_args_list
     parking.args[0].close()
+
+
+def test_only_an_rpc_that_must_follow_the_envelopes_of_its_process_is_fenced(world):
+    process = world.processes[ME]
+    for rpc, fences in (messages.Unblocked, 0), (messages.ActorExit, 2), (messages.HandOver, 2):
+        world.members.links.fence.reset_mock()
+        packed = packb([kind_of(rpc)])
+        assert [*world.relays.filter_forwards(process, [packed])] == [packed]
+        assert world.members.links.fence.call_count == fences
 
 
 def test_a_fence_waits_in_the_borrow_barrier_behind_the_messages_of_its_sender(world):

@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 from zray.errors import RemoteProtocolError
 from zray.protocol.buffers import LONG_BYTES, BufferChain
 from zray.protocol.link_batches import pack_batch, unpack_batch
-from zray.protocol.link_queue import Message
-from zray.protocol.link_streams import OVERHEAD_BYTES
+from zray.protocol.link_streams import OVERHEAD_BYTES, Message
 from zray.protocol.packing import packb
 
 

@@ -7,8 +7,7 @@ import pytest
 from zray.errors import RemoteProtocolError
 from zray.protocol.link_fragments import Reassembler, split_message
 from zray.protocol.link_packets import Lane
-from zray.protocol.link_queue import Message
-from zray.protocol.link_streams import SendStream
+from zray.protocol.link_streams import Message, SendStream
 
 
 @pytest.mark.reaches("protocol.link_fragments._FRAGMENT_BYTES")
