@@ -37,7 +37,9 @@ class World:
         message = Message(bytes([lane]) + self.rng.randbytes(8), (), size)
         if self.sender.admit(message):
             self.transmit([(self.sender.sent - 1, message)])
-        elif not self.sender.enqueue(message, lane):
+        elif self.sender.enqueue(message, lane):
+            self.transmit(self.sender.fill_window())
+        else:
             return
         self.accepted[lane].append(message)
 
