@@ -34,7 +34,7 @@ class Calendar:
 
     def add(self, day):
         me = zray.get_runtime_context().current_actor
-        self.timers[day] = me.add.options(after=1e10).remote(-day)
+        self.timers[day] = me.add.options(after=9e8).remote(-day)
 
     def remove(self, day):
         zray.cancel(timer := self.timers.pop(day))

@@ -1,4 +1,4 @@
-"""A backlog slows nothing else: each pile of backlog.py, beside each operation, at two sizes."""
+"""A backlog slows nothing else: each pile of tests/sim/backlog.py, beside each operation."""
 
 from collections import Counter
 from functools import partial
@@ -7,20 +7,31 @@ import pytest
 
 from tests.sim import backlog, scenario
 from tests.sim.backlog import OPERATIONS, PILES, Setting
+from tests.sim.conftest import small_heap  # noqa: F401
 from tests.sim.member import SimMember
 from tests.sim.work_meter import Work, WorkMeter
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.no_retry]
 
-SMALL, LARGE = 50, 500
+SMALL, LARGE = 150, 1500
 BESIDE_MAX, THROUGH_MAX = 2, 15
 """The growth of the work of an operation beside a pile, and of one that needs all of it."""
-REPEATS, OUTLIERS = 10, 2
+REPEATS, OUTLIERS = 8, 2
 """The most expensive repeats do not count, because amortized work may fall into any of them."""
-FREE_BYTES = 16 << 10
-"""Fewer bytes count as this many, because a checkpoint repeats up to 64 replies."""
+BESIDE_BYTES_MIN, THROUGH_BYTES_MIN = 16 << 10, 256 << 10
+"""Fewer bytes count as this many. A checkpoint repeats up to 64 replies, and only a larger journal
+is ever rewritten."""
 CENSUS = "brokers/state_api/node_status.py: _count_objects"
 """`status` needs the table of objects, which it counts in steps between the node's other work."""
+MANDATORY = {
+    (backlog.queued_calls, "state"),
+    (backlog.expired_calls, "key"),
+    (backlog.unanswered_calls_in_states, "key"),
+    (backlog.due_timers, "key"),
+    (backlog.future_timers, "state"),
+    (backlog.subscriptions, "key"),
+}
+LONG_KINDS = ("async actor", "replay", "remote key")
 
 
 def measure(meter, pile, kind, count):
@@ -41,7 +52,7 @@ def measure(meter, pile, kind, count):
                 works[operation.__name__] = without_outliers(runs)
             works["drain"] = meter.measure(partial(restart_and_drain, setting, steps))
 
-    scenario.simulate_script(script, 1, "the name of this test", tiny=False)
+    scenario.simulate_script(script, 1, "scripts/test and the name of this test", tiny=False)
     return works
 
 
@@ -58,32 +69,34 @@ def without_outliers(runs):
     return Work(sum(lines, Counter()), sum(sorted(each.written_bytes for each in runs)[:-OUTLIERS]))
 
 
-def excesses(name, small, large, growth_max):
+def excesses(name, small, large):
     """Yield a description of each measure that has grown too much."""
+    needs_pile = name in ("growth", "drain")
+    growth_max = THROUGH_MAX if needs_pile else BESIDE_MAX
     before, after = small.lines.total(), large.lines.total()
-    if after > growth_max * before:
-        causes = (large.lines - small.lines).most_common(5)
+    causes = (large.lines - small.lines).most_common(5)
+    # A scan of these piles may cost less than the operation, but that of a larger one would not.
+    has_scan = any(count >= (LARGE - SMALL) * (REPEATS - OUTLIERS) for _function, count in causes)
+    if after > growth_max * before or (has_scan and not needs_pile):
         where = "".join(f"\n    {count:+} {function}" for function, count in causes)
         yield f"{name}: {before} lines have become {after}{where}"
-    if large.written_bytes > growth_max * max(small.written_bytes, FREE_BYTES):
+    bytes_min = THROUGH_BYTES_MIN if needs_pile else BESIDE_BYTES_MIN
+    if large.written_bytes > growth_max * max(small.written_bytes, bytes_min):
         yield f"{name}: {small.written_bytes} written bytes have become {large.written_bytes}"
 
 
+def cell(pile, kind):
+    marks = [pytest.mark.mandatory] * ((pile, kind) in MANDATORY)
+    marks += [pytest.mark.long] * (kind in LONG_KINDS)
+    return pytest.param(pile, kind, id=f"{pile.__name__}-{kind}".replace(" ", "_"), marks=marks)
+
+
 @pytest.mark.parametrize(
-    ("pile", "kind"),
-    [
-        pytest.param(pile, kind, id=f"{pile.__name__}-{kind}".replace(" ", "_"))
-        for pile, kinds in PILES.items()
-        for kind in kinds
-    ],
+    ("pile", "kind"), [cell(pile, kind) for pile, kinds in PILES.items() for kind in kinds]
 )
 def test_ten_times_the_pile_at_most_doubles_the_work_beside_it(monkeypatch, pile, kind):
     monkeypatch.setattr(SimMember, "check_every", 1 << 60)  # The checks scan every pile.
-    monkeypatch.setattr(scenario, "TIME_MAX_S", 600.0)
     meter = WorkMeter(monkeypatch)
     small, large = (measure(meter, pile, kind, count) for count in (SMALL, LARGE))
-    found = []
-    for name in small:
-        needs_pile = name in ("growth", "restart", "drain")
-        found += excesses(name, small[name], large[name], THROUGH_MAX if needs_pile else BESIDE_MAX)
+    found = [text for name in small for text in excesses(name, small[name], large[name])]
     assert not found, "\n".join(found)
