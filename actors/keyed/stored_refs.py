@@ -164,8 +164,10 @@ class StoredRefs:
                 refs[name] = self._new_object(unpackb(data)[0])
         own = {name: ref.key for name, ref in refs.items() if isinstance(ref.key, int)}
         # A restart gives a borrowed object no number, but the row may know it by an older id.
-        mapped: dict[ObjectId, Any] = {
-            name: ref.key for name, ref in refs.items() if name not in references.recreated
+        mapped: dict[ObjectId, Any] = {name: ref.key for name, ref in refs.items()}
+        # A restart's own mapping is outdated once the result has moved into a row.
+        earlier = {
+            name: references.recreated[name] for name in refs if name in references.recreated
         }
         with self._runtime.lock:
             for number in own.values():
@@ -176,6 +178,7 @@ class StoredRefs:
         finally:
             for name in mapped:
                 references.recreated.pop(name, None)
+            references.recreated.update(earlier)
 
     def _new_object(self, result: bytes) -> Ref:
         runtime = self._runtime
