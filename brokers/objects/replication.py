@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.ids import ActorId, NodeId, ObjectId
 from zray.protocol.purposes import Purpose
 
@@ -22,6 +22,9 @@ from .types import REPLICATION_WAITER, AckReplicated, ObjectEntry, Replicate, Re
 
 if TYPE_CHECKING:
     from .directory import ObjectDirectory
+
+_SCANNED_PER_TICK = knobs.tunes(128, tiny=1)
+"""While no node comes or goes, a tick pays for the check of this many replicas."""
 
 
 class ObjectReplication:
@@ -50,6 +53,9 @@ class ObjectReplication:
         """The replicas that this node stores for other owner nodes."""
         self._incoming: dict[ObjectId, set[NodeId]] = {}
         """The replicas that this node is pulling, with the nodes that await an acknowledgement."""
+        self._scan_credit = 0
+        self._scanned_nodes: object = None
+        """The successors at the last scan for missing replicas. A change makes the next one due."""
 
     # -- the node with the original --------------------------------------------------------------
 
@@ -188,6 +194,7 @@ class ObjectReplication:
 
     def node_lost(self, node: NodeId) -> None:
         """Mark the replicas on a lost node as missing."""
+        self._scanned_nodes = None
         for object_id, other in self.replica_nodes.items():
             if other == node:
                 self.replica_nodes[object_id] = b""
@@ -211,6 +218,19 @@ class ObjectReplication:
     def tick(self) -> None:
         """Replace missing replicas and retry failed pulls. Called a few times a second."""
         directory = self._directory
+        self._scan_credit += _SCANNED_PER_TICK
+        nodes = self.successor(), {**directory.ownership.successors}
+        count = len(self.replica_nodes) + len(self._local_replicas)
+        if nodes != self._scanned_nodes or self._scan_credit >= count:
+            self._scan_credit, self._scanned_nodes = 0, nodes
+            self._replace_missing()
+        for object_id in list(self._incoming):
+            if REPLICATION_WAITER not in directory.entries[object_id].waiters:
+                directory.locate(REPLICATION_WAITER, [object_id], Purpose.GET)
+        self._complete_requests()
+
+    def _replace_missing(self) -> None:
+        directory = self._directory
         for object_id in [each for each in self._local_replicas if not directory.is_foreign(each)]:
             self._local_replicas.discard(object_id)  # This node has taken over its dead owner node.
             self.replica_nodes.setdefault(object_id, b"")
@@ -225,10 +245,6 @@ class ObjectReplication:
         self._send_replicate(
             [object_id for object_id, other in self.replica_nodes.items() if not other]
         )
-        for object_id in list(self._incoming):
-            if REPLICATION_WAITER not in directory.entries[object_id].waiters:
-                directory.locate(REPLICATION_WAITER, [object_id], Purpose.GET)
-        self._complete_requests()
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""
