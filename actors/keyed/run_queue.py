@@ -63,6 +63,9 @@ class RunQueue:
     def run_soon(self) -> None:
         self._fibers.hub.soon(self._run)
 
+    def on_call(self, key: ActiveKey, call: ActorCall) -> None:
+        (self.timed if self.is_tick(call) else self.ready)[key] = None
+
     def make_ready(self, key: ActiveKey) -> None:
         inbox, is_tick = key.mailbox.inbox, self.is_tick
         if inbox:

@@ -461,7 +461,7 @@ class ShardExecutor:
                     spares = self.queue.spare_mailboxes
                     key.mailbox = spares.pop() if spares else self._new_mailbox()
                 key.mailbox.put([call])
-                (self.queue.timed if self.timers.is_tick(call) else self.queue.ready)[key] = None
+                self.queue.on_call(key, call)
                 if target.is_awaited or self.queue.interleaving.waits:
                     self.queue.mark_if_awaited(key, call)
                     self.queue.urgent[key] = None

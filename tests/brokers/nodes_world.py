@@ -151,6 +151,12 @@ class Links:
     def queued(self, _link: bytes, _lane=0) -> tuple[int, int]:
         return 0, 8 << 20  # A long queue prevents inlining, so values are pulled.
 
+    def bytes_ahead(self, link: bytes, _sender: bytes) -> int:
+        return self.queued(link)[1]
+
+    def fence(self, _link: bytes, _sender: bytes) -> None:
+        return  # These links keep the order of all senders.
+
     def connect(self, _peer: bytes, _address: str) -> None:
         return
 

@@ -104,8 +104,8 @@ COMMITS = (
     Fault(
         "shortcuts: a result that a read has seen is not kept",
         "actors/recovery/checkpointer.py",
-        "        pending, refs = self._references([*encoded.refs, *timer_refs])\n",
-        "        return True\n",
+        "return not self._ledger.is_changed",
+        "return True",
         "tests/sim/test_reads.py -k outlives",
     ),
     Fault(

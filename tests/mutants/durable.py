@@ -44,8 +44,8 @@ DURABLE = (
     Fault(
         "backup: a shard drops the rows of a deferred commit",
         "actors/keyed/database.py",
-        "return False\n",
-        "return True\n",
+        "return False\n                self._has_kind",
+        "return True\n                self._has_kind",
         _CUT + "has_locked",
     ),
     Fault(
@@ -237,8 +237,8 @@ DURABLE = (
     Fault(
         "durable: a shard drops changed states without storing them",
         "actors/keyed/shard_store.py",
-        "self._database.commit(self._rows, self._recent.nbytes)",
-        "self._database.commit({})",
+        "database.commit(self._rows, recent.nbytes)",
+        "database.commit({})",
         "tests/cluster/test_keyed_actors.py::"
         "test_instances_that_leave_memory_agree_with_a_dict_through_crashes",
     ),

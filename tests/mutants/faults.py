@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.mutants.addresses import ADDRESSES
+from tests.mutants.backlog import BACKLOG
 from tests.mutants.blocking import BLOCKING
 from tests.mutants.callers import CALLERS
 from tests.mutants.commits import COMMITS
@@ -295,6 +296,7 @@ FAULTS = (
     *MONTHS,
     *LOOKUPS,
     *OVERLOAD,
+    *BACKLOG,
     *FAIRNESS,
     *PLAIN_PYTHON,
     *ADDRESSES,

@@ -73,8 +73,8 @@ TIMER_COMMITS = (
     Fault(
         "group commit: a snapshot lacks the unanswered calls",
         "actors/recovery/checkpointer.py",
-        "(None, snapshot.pending,",
-        "(None, [],",
+        "(None, snapshot.tables,",
+        "(None, Tables([], [], [], None),",
         _TESTS + "share_a_snapshot",
     ),
 )

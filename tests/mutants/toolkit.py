@@ -69,7 +69,7 @@ TOOLKIT = (
     Fault(
         "timers: a checkpoint leaves out the timers",
         "actors/recovery/checkpointer.py",
-        "            timers,\n",
+        "            tables.timers,\n",
         "",
         _TIMERS + "late_rather_than_never",
     ),

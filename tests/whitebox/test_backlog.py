@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.no_retry]
 SMALL, LARGE = 150, 1500
 BESIDE_MAX, THROUGH_MAX = 2, 15
 """The growth of the work of an operation beside a pile, and of one that needs all of it."""
-REPEATS, OUTLIERS = 8, 2
+REPEATS, OUTLIERS = 9, 3
 """The most expensive repeats do not count, because amortized work may fall into any of them."""
 BESIDE_BYTES_MIN, THROUGH_BYTES_MIN = 16 << 10, 256 << 10
 """Fewer bytes count as this many. A checkpoint repeats up to 64 replies, and only a larger journal

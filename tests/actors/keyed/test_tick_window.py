@@ -7,8 +7,6 @@ import pytest
 from zray.actors.keyed import tick_window
 from zray.actors.keyed.tick_window import TickWindow
 
-pytestmark = pytest.mark.reaches("actors.keyed.tick_window._TICKS_MAX", 8)
-
 
 class Shard:
     """An endless supply of due timers, and their unanswered ticks in order."""
@@ -27,6 +25,7 @@ class Shard:
         return room
 
 
+@pytest.mark.reaches("actors.keyed.tick_window._TICKS_MAX", 8)
 def test_ticks_that_finish_in_order_let_as_many_enter():
     shard = Shard()
     assert shard.poll() == 8
@@ -38,6 +37,7 @@ def test_ticks_that_finish_in_order_let_as_many_enter():
     assert len(shard.window.ticks) <= 3 * 8
 
 
+@pytest.mark.reaches("actors.keyed.tick_window._TICKS_MAX", 8)
 def test_ticks_that_a_later_one_has_overtaken_do_not_count():
     shard = Shard()
     shard.poll()
@@ -46,12 +46,14 @@ def test_ticks_that_a_later_one_has_overtaken_do_not_count():
     assert shard.poll() == 0
 
 
+@pytest.mark.reaches("actors.keyed.tick_window._TICKS_MAX", 8)
 def test_ticks_that_never_finish_delay_the_others_by_a_bounded_time():
     shard = Shard()
     entered = [shard.poll() for _ in range(2 * tick_window._STALLED_POLLS + 1)]
     assert [*filter(None, entered)] == [8, 8, 8]
 
 
+@pytest.mark.reaches("actors.keyed.tick_window._TICKS_MAX", 8)
 def test_timers_that_still_take_their_turns_are_no_stall():
     window = TickWindow({*range(8)})
     for number in range(8):

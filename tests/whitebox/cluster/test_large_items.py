@@ -22,8 +22,8 @@ def endless_pauses(monkeypatch):
 
 
 @pytest.fixture
-def nodes():
-    with Cluster() as cluster:
+def nodes(lease_s):
+    with Cluster(lease_s=lease_s) as cluster:
         near = cluster.add_node(num_cpus=2, object_store_memory=STORE_BYTES)
         cluster.add_node(num_cpus=1, resources={"far": 1}, object_store_memory=STORE_BYTES)
         zray.init(near.directory)
