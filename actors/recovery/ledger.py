@@ -26,7 +26,7 @@ from itertools import filterfalse
 from msgspec import Struct
 
 from zray.client.core_worker import CoreWorker
-from zray.journal.checkpoints import PENDING, STORED_REFS, TIMERS, Row, Submission, Tables
+from zray.journal.checkpoints import PENDING, Row, StoredRef, Submission, Tables, TimerRecord
 from zray.protocol.ids import ObjectId
 from zray.refs import ObjectRef
 from zray.session.reference_counter import RefKey
@@ -243,18 +243,26 @@ class Ledger:
         if is_complete and not self._rows:
             return _NO_ROWS
         tables, removed = Tables([], [], [], None), list[tuple[int, ObjectId]]()
-        lists = {PENDING: tables.pending, TIMERS: tables.timers, STORED_REFS: tables.references}
         for (table, row_id), row in (self._rows if is_complete else self._unlogged).items():
-            if row is None:
-                removed.append((table, row_id))
+            if isinstance(row, Submission):
+                tables.pending.append(row)
+            elif isinstance(row, TimerRecord):
+                tables.timers.append(row)
+            elif isinstance(row, StoredRef):
+                tables.references.append(row)
             else:
-                lists[table].append(row)
+                assert isinstance(row_id, bytes)
+                removed.append((table, row_id))
         if is_complete:
             return tables._replace(pending=self.with_dependencies(tables.pending))
         return tables._replace(removed=removed)
 
     def with_dependencies(self, rows: Iterable[Submission]) -> list[Submission]:
-        return with_dependencies(rows, lambda result: self._rows.get((PENDING, result)))
+        return with_dependencies(rows, self._submission_of)
+
+    def _submission_of(self, result: ObjectId) -> Submission | None:
+        row = self._rows.get((PENDING, result))
+        return row if isinstance(row, Submission) else None
 
     def on_checkpoint(self) -> list[object]:
         """Forget the changes, and return the references that the new checkpoint does not need."""

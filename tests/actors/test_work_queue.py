@@ -85,6 +85,7 @@ def test_work_is_queued_in_the_same_step_that_consumes_its_message(queue):
     host._enqueue = partial(WorkerLoop._enqueue, host)
     host.runtime.hooks = SimpleNamespace(reader_loop=None)
     host.context = SimpleNamespace(early_ready=SimpleNamespace(actors=()))
+    host.dispatcher = SimpleNamespace(callers=SimpleNamespace(early_cancels={}))
     WorkerLoop.on_work(host, CALLER, messages.Call([MethodCall(b"actor", 1, "m", 1, b"")], 0), [])
     assert [each.number for each in queue.calls()] == [1]
     assert list(arrived) == [b"the next"]

@@ -58,6 +58,7 @@ class Table:
             self.journal.cells[DONE] = self.done
             self.journal.sync()
         if self.database and rng.random() < 0.7:
+            named = self.anchor.version
             self.database.commit(
                 {
                     database.slot_of(key): each and database.state_row(key, each)
@@ -65,6 +66,7 @@ class Table:
                 }
             )
             self.changed = {}
+            self.database.compact(named)
 
     def read(self):
         states = dict(self.database.scan(database.STATE)) if self.database else {}

@@ -19,6 +19,7 @@ from tests.property.durable_model import (
     write_files,
 )
 from tests.tiers import sweep
+from zray.actors.keyed import database
 from zray.actors.keyed.database import StateDatabase
 from zray.cli import state
 from zray.cli.state_files import read_directory
@@ -176,6 +177,42 @@ def test_a_power_cut_at_any_write_keeps_the_acknowledged_state(tmp_path, monkeyp
             assert all(read(directory, name) in states[name] for name in NAMES)
         files, allowed = rng.choice(cuts)
         cuts.clear()
+
+
+@pytest.mark.parametrize("seed", sweep(range(20), in_ci=1))
+def test_a_compaction_survives_a_kill_or_a_power_cut_at_any_write(tmp_path, monkeypatch, seed):
+    rng, directory, kills, cuts = random.Random(seed), tmp_path / "state", [], []
+    monkeypatch.setattr(database, "_COMPACTED_BYTES_MIN", 1)
+    monkeypatch.setattr(database, "in_use", lambda: 7)
+    current = {b"%d" % key: rng.randbytes(2000) for key in range(60)}
+    steps = [dict.fromkeys([*current][3:]), *(random_changes(rng) for _ in range(5))]
+
+    def interrupt(disk):
+        kills.append((disk.after_kill(), allowed))
+        cuts.append((disk.after_power_cut(rng), allowed))
+
+    with closing(Table(directory, "shard")) as table:
+        table.update(current, rng)
+        while table.changed:
+            table.update({}, rng)
+    (path,) = directory.glob("*.keys")
+    size = path.stat().st_size
+    allowed = [current]
+    with (
+        monkeypatch.context() as patch,
+        closing(Disk(directory, patch, interrupt)),
+        closing(Table(directory, "shard")) as table,
+    ):
+        for changes in steps:
+            allowed = [current, current := updated(current, changes)]
+            table.update(changes, rng)
+            allowed = [current]
+    assert path.stat().st_size < size
+    for images in (kills, cuts):
+        for files, states in images:
+            write_files(directory, files)
+            assert read(directory, "shard") in states
+        reboot(monkeypatch)
 
 
 def run_calls(directory, name, allowed, rng):

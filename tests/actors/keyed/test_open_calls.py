@@ -91,6 +91,11 @@ def test_a_restart_finds_the_holes_of_the_last_checkpoint_in_either_form(seed, m
         assert in_use == 7 or {*rows.values()} == {ACTOR}, "release 0.5 reads no bitmap"
 
 
+def test_a_stored_bitmap_of_version_7_keeps_its_meaning():
+    rows = Rows({b"q" + CALLER + bytes.fromhex("0000000000000100"): ACTOR + b"\x05\x80"})
+    assert incarnation(rows, {}).expected == {(CALLER, 256), (CALLER, 258), (CALLER, 271)}
+
+
 def test_a_backlog_takes_few_rows_and_a_later_commit_writes_only_its_own(monkeypatch):
     monkeypatch.setattr(version, "in_use", lambda: 7)
     calls = incarnation(rows := Rows(), {})

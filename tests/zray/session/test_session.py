@@ -315,7 +315,7 @@ def test_a_consumer_that_has_caught_up_sends_an_acknowledgement(client: Client) 
     client.session.streams.consume(stream)
     assert client.sent(messages.Consumed) == []
     client.session.streams.consume(stream)
-    assert client.sent(messages.Consumed) == [[5, 2, False]]
+    assert client.sent(messages.Consumed) == [[5, 2, False, False]]
 
 
 def test_a_retried_generator_does_not_repeat_items(client: Client) -> None:
@@ -324,14 +324,14 @@ def test_a_retried_generator_does_not_repeat_items(client: Client) -> None:
     client.handle(WORKER, messages.Yielded(5, 0, TWO))
     assert stream.arrived == 1
     assert client.session.results[return_number(5, 1)] == ONE
-    assert client.sent(messages.Consumed) == [[5, 1, False]]
+    assert client.sent(messages.Consumed) == [[5, 1, False, False]]
 
 
 def test_an_abandoned_generator_is_stopped_and_its_items_are_released(client: Client) -> None:
     stream = client.session.streams.start(5)
     client.handle(WORKER, messages.Yielded(5, 0, outcome.stored(4096, 100)))
     client.session.streams.close(stream)
-    assert client.sent(messages.Consumed) == [[5, -1, False]]
+    assert client.sent(messages.Consumed) == [[5, -1, False, False]]
     client.handle(WORKER, messages.Yielded(5, 1, outcome.stored(8192, 100)))
     assert client.sent(messages.RemoveRef) == [[[], [object_id(ME, return_number(5, 2))]]]
     assert not client.session.results
