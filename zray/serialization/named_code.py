@@ -19,7 +19,9 @@ from . import blob, class_cache, closures
 
 _FRAME_BYTES = 64 << 10
 """From this size on, pickle may start a new frame between an opcode and its operands."""
-_STRING = rb"\x8c.((?:[!-~]++|[\xc2-\xf4][\x80-\xbf]{1,3})+)\x94"
+_UTF8 = rb"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}"
+"""The lengths must be exact, because the opcodes after a string look like continuation bytes."""
+_STRING = rb"\x8c.((?:[!-~]++|%b)+)\x94" % _UTF8
 """SHORT_BINUNICODE with a text that may be a name, and MEMOIZE."""
 _GLOBAL = b"\x93\x94"
 """STACK_GLOBAL and MEMOIZE. The name comes directly before them, and the module anywhere before."""

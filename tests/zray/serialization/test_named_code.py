@@ -10,7 +10,7 @@ import sys
 import types
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from zray.serialization.named_code import named_in
@@ -43,6 +43,7 @@ LEAVES = st.one_of(
 
 
 @given(st.lists(LEAVES, max_size=8))
+@example(["é", Order])
 def test_the_result_has_all_that_a_load_looks_up(value):
     class Recorder(pickle.Unpickler):
         def find_class(self, module, name):
