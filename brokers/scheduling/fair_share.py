@@ -37,6 +37,8 @@ from .holders import Account, Holders
 _BACKFILL_TASKS, _REPORT_DELAY_S = 8, 0.05
 """A job's tasks pass its own reservation while that awaits a task of this many times their length.
 """
+_STAGE_TASKS = 2
+"""The same, if only its later stage lets a claim hold them back."""
 
 
 class Claim(Struct, eq=False):
@@ -194,6 +196,9 @@ class Allotment:
         age_max_s = holders.patience_s(later.job)
         if first.job == later.job:
             age_max_s = min(age_max_s, _BACKFILL_TASKS * later.task_s + _REPORT_DELAY_S)
+        if not is_due:  # A stage waits only for tasks that look like the ones it holds back.
+            known_s = later.task_s if later.task_s < inf else 0.0
+            age_max_s = min(age_max_s, _STAGE_TASKS * known_s + _REPORT_DELAY_S)
         if not holders.fits_soon(first.needs, first.parts, age_max_s):
             return False
         may_be_awaited = later.is_nested or later.is_recovery

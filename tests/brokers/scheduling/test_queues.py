@@ -69,6 +69,16 @@ def test_later_stages_go_first_and_each_stage_keeps_its_order(is_nested: bool) -
     assert finished == ["first", "2a", "2b", "1a", "1b", "0a", "0b"]
 
 
+def test_a_wide_consumer_keeps_no_cpu_idle_beside_a_long_task() -> None:
+    node = Node()
+    node.submit("server")
+    (server,) = [each.process for each in node.scheduler.workers.values() if each.outstanding]
+    node.submit("consumer", 1, cpus=2)
+    node.scheduler.state.now += 0.1
+    node.submit("small")
+    assert node.finish(besides=server) == "small"
+
+
 @pytest.mark.parametrize(
     ("other", "within"),
     [
