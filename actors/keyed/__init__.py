@@ -19,6 +19,7 @@ Files (P = pure state machine, S = does I/O):
     activations.py     S  loads, saves and evicts the instances of keys
     open_calls.py      S  the rows of unfinished calls
     timers.py          S  the rows of timers
+    fences.py          P  keeps calls without a turn behind the earlier turns
     tick_window.py     P  lets due timers enter at the rate at which they finish
     subscriptions.py   S  the rows of subscriptions to topics, and their index in the GCS
     stored_refs.py     S  keeps alive the objects that rows refer to

@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
-from zray.protocol.method_names import SHARD_SUFFIX
+from zray.protocol.method_names import SHARD_CODE, SHARD_SUFFIX
 from zray.serialization import bindings
 from zray.serialization.module_sources import SCRIPT, imported
+from zray.topics.subscriptions import Row
 
 from ..recovery.state_store import HasStore
 from .shard_store import ShardStore
+from .subscriptions import subscriber_of
+
+INDEPENDENT_OF_KEYS = frozenset({"shard_count", "interleave_option", "code_checksums", SHARD_CODE})
+"""The methods of Shard that may overtake the calls of all keys."""
+KEY_IN_ARGUMENTS: dict[str, Callable[[Sequence[Any]], bytes]] = {
+    "__zray_subscribe__": lambda arguments: subscriber_of(Row(*arguments[2])),
+    "__zray_unsubscribe__": lambda arguments: arguments[2],
+}
+"""Those that concern one key, and how to find it."""
 
 
 def shard_class(cls: type, interleave: bool | None = None) -> type:

@@ -18,13 +18,15 @@ from __future__ import annotations
 
 import pickle
 import time
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterable, Iterator, Set
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import chain
 from typing import Any
 
+from zray import errors
 from zray.actor import ActorExit, ClassInfo
 from zray.client.actor_client import STREAMING
 from zray.client.task_context import Execution
@@ -55,6 +57,7 @@ from ..recovery.recovery import Recovery
 from .activations import Activations
 from .blame import Blame
 from .database import slot_of
+from .fences import Action, Fences
 from .fibers import Fibers
 from .hub import Hub
 from .key_methods import KeyMethods
@@ -62,7 +65,7 @@ from .open_calls import OpenCalls, open_row
 from .pauses import Pauses
 from .run_queue import READY_MAX, RunQueue
 from .running_turn import RunningTurn
-from .shard import Shard
+from .shard import INDEPENDENT_OF_KEYS, KEY_IN_ARGUMENTS, Shard
 from .subscriptions import KeySubscriptions
 from .suspects import Suspects
 from .timers import KeyTimers
@@ -137,6 +140,9 @@ class ShardExecutor:
         self._watches: dict[bytes, dict[CallId, ActorCall]] = {}
         self._watched: dict[CallId, bytes] = {}
         """The key of each watch."""
+        self._early_watches: set[CallId] = set()
+        """Those that ignore the end of their key, because earlier calls have yet to run."""
+        self._fences = Fences(queue.ready, calls.unfinished)
         self._postponed_at = 0
         self._overrun_s: float | None = None
         """The time by which the last slice has overrun, if it has scheduled the next one."""
@@ -321,7 +327,7 @@ class ShardExecutor:
     def _run(self) -> None:
         """Route calls and start turns for one time slice, and commit when nothing is left."""
         context, mailbox = self.context, self.instance.mailbox
-        fibers, is_idle = self.fibers, False
+        fibers, fences, is_idle = self.fibers, self._fences, False
         if context.runtime.connection.transport.unsent_bytes:
             self.dispatcher.slow_callers.update()
         with self.instance.lock:
@@ -342,14 +348,19 @@ class ShardExecutor:
             if mailbox.inbox:
                 self._route(may_upgrade=False)
             if (key := self.queue.next_key(now)) is None:
-                is_idle = not mailbox.inbox
-                if not is_idle:
+                if fences.held:
+                    self._run_unfenced(fences.on_idle())
+                elif mailbox.inbox:
                     self._route(may_upgrade=True)
+                else:
+                    is_idle = True
                 continue
             if is_gated := key in fibers.gated:
                 fibers.open_gate(key)
             self._last_key = key
             self._start(key, now)
+            if fences.held:
+                self._run_unfenced(fences.on_turn(key))
             if (is_gated or self.queue.timed) and self.hub.loop is not None:
                 # Its task must take its step first: it may be exclusive again, and its time counts.
                 self.queue.run_soon()
@@ -473,12 +484,30 @@ class ShardExecutor:
         elif is_upgrade:
             self.pauses.add_upgrade(call)
         elif packed is None:
-            self.run_unkeyed(call)
+            action = partial(self.run_unkeyed, call)
+            if not (self.queue.ready and self._fences.hold(action, self._keys_of(call, name))):
+                action()
         elif key is None:
             self._add_watch(packed, call)
         elif self.parts.replies.recovered:
             self.parts.replies.on_new_call(call)
         return True
+
+    def _keys_of(self, call: ActorCall, name: str) -> Iterable[ActiveKey]:
+        """Return the keys whose earlier calls can change the outcome of a call without a key."""
+        if name in INDEPENDENT_OF_KEYS:
+            return ()
+        if name in KEY_IN_ARGUMENTS:
+            with suppress(errors.ZrayError):  # The call itself reports that.
+                arguments, _named = self.context.values.load_arguments(call.arguments)
+                key = self.queue.keys.get(KEY_IN_ARGUMENTS[name](arguments))
+                return () if key is None else (key,)
+        return self.queue.ready
+
+    def _run_unfenced(self, actions: list[Action]) -> None:
+        for action in actions:
+            if not self.instance.mailbox.is_closed:
+                action()
 
     def _on_duplicate(self, call: ActorCall) -> None:
         """Answer a resent call, unless its turn will. A link may have lost items of a stream."""
@@ -584,10 +613,11 @@ class ShardExecutor:
 
     def notify_watches(self, packed: bytes, reason: Any, message: str) -> None:
         result = pickle.dumps(ActorEnd(self.instance.actor.hex(), reason, message), 5)
-        for client, number in self._watches.pop(packed, ()):
-            del self._watched[client, number]
-            self.open_calls.finish(client, number)
-            self.commits.add([(client, number, result, False)])
+        for client, number in [*self._watches.get(packed, ())]:
+            if (client, number) not in self._early_watches:
+                self._remove_watch(client, number)
+                self.open_calls.finish(client, number)
+                self.commits.add([(client, number, result, False)])
 
     def _add_watch(self, packed: bytes, call: ActorCall) -> None:
         identity = call.client, call.number
@@ -595,14 +625,22 @@ class ShardExecutor:
         self._watched[identity] = packed
         if call.is_cancelled or identity in self.dispatcher.callers.early_cancels:
             self._cancel_watch(*identity)
+        elif (key := self.queue.keys.get(packed)) is not None and self._fences.hold(
+            partial(self._early_watches.discard, identity), [key]
+        ):
+            self._early_watches.add(identity)
 
-    def _cancel_watch(self, client: bytes, number: int) -> None:
-        if (packed := self._watched.pop((client, number), None)) is None:
-            return
+    def _remove_watch(self, client: bytes, number: int) -> ActorCall:
+        packed = self._watched.pop((client, number))
         call = self._watches[packed].pop((client, number))
         if not self._watches[packed]:
             del self._watches[packed]
-        self.dispatcher.answer_skip(Skip(call, Reason.CANCELLED))
+        return call
+
+    def _cancel_watch(self, client: bytes, number: int) -> None:
+        if (client, number) not in self._watched:
+            return
+        self.dispatcher.answer_skip(Skip(self._remove_watch(client, number), Reason.CANCELLED))
         self.open_calls.finish(client, number)
         self.queue.run_soon()
 

@@ -87,6 +87,11 @@ def _row_of(topic: StoredTopic, entry: Row) -> SubscriptionRow:
     return SubscriptionRow(_FORMAT, topic, *fields)
 
 
+def subscriber_of(entry: Row) -> bytes:
+    """Return the packed key that a new subscription calls."""
+    return _row_of(b"", entry).key
+
+
 def _row_key(key: bytes, topic: StoredTopic, method: str, prefix: bytes | None) -> bytes:
     """Return the key of a row, or the start of the keys for all prefixes."""
     start = SUBSCRIPTIONS + slot_of(key) + digest(topic, method)

@@ -44,6 +44,15 @@ class Tenant:
     def release(self):
         return "old"
 
+    def join(self):
+        zray.topic("news").subscribe(zray.get_runtime_context().current_actor.on_news)
+
+    def on_news(self, key, value):
+        pass
+
+    def quit(self):
+        zray.actor.exit_actor()
+
 
 class NewTenant(Tenant):
     def release(self):
@@ -96,6 +105,45 @@ def test_an_upgrade_does_not_overtake_a_backlog(tenants):
     zray.upgrade(tenants, NewTenant)
     assert get(backlog) == ["old"] * 200
     assert get(tenants["hot"].release.remote()) == "new"
+
+
+def test_calls_without_a_turn_stay_behind_the_earlier_calls_of_their_keys(tenants):
+    def backlog(key):
+        return [tenants[key].work.remote(0.002) for _ in range(50)]
+
+    backlog("a")
+    tenants["a"].join.remote()
+    assert zray.topic("news").unsubscribe(tenants["a"].on_news)
+    backlog("a")
+    tenants.delete("a")
+    zray.topic("news").subscribe(tenants["a"].on_news)
+    get(backlog("a"))
+    assert zray.topic("news").unsubscribe(tenants["a"].on_news)
+    backlog("a")
+    tenants.delete("a")
+    assert "a" not in tenants.keys()  # noqa: SIM118
+
+
+def test_a_watch_sees_only_the_ends_that_were_asked_for_after_it(tenants, tmp_path):
+    key = tenants["a"]
+    hold(tenants, tmp_path)
+    key.work.remote(), key.quit.remote()
+    between = zray.watch(key)
+    key.quit.remote()
+    after = zray.watch(key)
+    release(tmp_path, [done := key.work.remote()])
+    get([done, between])
+    assert not zray.wait([after], timeout=0)[0]
+    key.quit.remote()
+    get(after)
+
+
+def test_a_subscription_and_a_lookup_pass_the_backlog_of_another_key(tenants):
+    get(tenants["quiet"].join.remote())
+    backlog = [tenants["hot"].work.remote(0.02) for _ in range(5000)]
+    assert zray.topic("news").unsubscribe(tenants["quiet"].on_news)
+    assert get(zray.get_actor("tenants")["quiet"].work.remote()) < len(backlog)
+    zray.kill(tenants["hot"])
 
 
 def test_a_key_whose_only_call_has_expired_leaves_memory(tenants, tmp_path):
