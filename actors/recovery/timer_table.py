@@ -147,6 +147,8 @@ class TimerTable:
         self._timers: dict[ObjectId, _JournaledTimer] = {}
         self._changed: dict[ObjectId, None] = {}
         """The timers whose entries in the ledger are outdated."""
+        self._fired: dict[ObjectId, _JournaledTimer] = {}
+        """Those that only wait for the return of their last call."""
         self._sweep = Sweep()
         self._due: deque[_JournaledTimer] = deque()
         """The timers whose __zray_timer__ calls wait to be sent."""
@@ -229,7 +231,7 @@ class TimerTable:
         self._runtime.call_timers.on_sent(timer, result)
         self._changed[timer_id] = None
         if timer.period_s is None:
-            timer.inputs = []
+            timer.inputs, self._fired[timer_id] = [], timer
             if len(self._timers) > 2 * len(self._runtime.session.timers):
                 self._prune()
 
@@ -254,12 +256,13 @@ class TimerTable:
     def _prune(self) -> None:
         """Forget the timers whose calls have returned."""
         pending = self._runtime.session.timers
-        for timer_id, each in [*self._timers.items()]:
-            if each.result is not None and each.number not in pending:
+        for timer_id, each in [*self._fired.items()]:
+            if each.number not in pending:
                 self._remove(timer_id)
 
     def _remove(self, timer_id: ObjectId) -> None:
         self._timers.pop(timer_id, None)
+        self._fired.pop(timer_id, None)
         self._changed[timer_id] = None
 
     # -- From the background ---------------------------------------------------------------------
@@ -324,7 +327,7 @@ class TimerTable:
 
     def update_ledger(self, ledger: Ledger) -> None:
         """Put the changed timers into the ledger, with the objects that they need."""
-        if self._timers and self._sweep.is_due(len(self._timers)):
+        if self._fired and self._sweep.is_due(len(self._fired)):
             self._prune()
         changed, self._changed = self._changed, {}
         for timer_id in changed:
@@ -352,7 +355,8 @@ class TimerTable:
             if each.result is None:
                 self._timers[each.id].set_payload(self.codec.loads(each.payload))
             else:
-                self._runtime.call_timers.on_sent(self._timers[each.id], restore(each.result))
+                timer = self._fired[each.id] = self._timers[each.id]
+                self._runtime.call_timers.on_sent(timer, restore(each.result))
 
     def start(self) -> None:
         """Schedule the timers, once the actor has been created or restored."""
