@@ -44,7 +44,7 @@ class UnreadItems:
         self._items = (*unread, _Item(position, nbytes))
 
     def consumed(self, count: int, now: float, *, awaits_end: bool) -> None:
-        self._awaits_end = awaits_end
+        self._awaits_end |= awaits_end
         if count > self._taken:
             self._taken = count
             self._idle_since = now

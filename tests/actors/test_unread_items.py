@@ -32,9 +32,9 @@ def test_a_consumer_that_waits_for_a_slow_generator_is_not_idle():
     assert unread.must_pause(100.0)
 
 
-def test_a_wait_for_the_end_lifts_the_pause_until_the_next_read():
+def test_a_wait_for_the_end_lifts_the_pause_for_good():
     unread = with_items(4)
     unread.consumed(0, 0.0, awaits_end=True)
     assert not unread.must_pause(0.0)
     unread.consumed(1, 0.0, awaits_end=False)
-    assert unread.must_pause(0.0)
+    assert not unread.must_pause(0.0)

@@ -42,7 +42,7 @@ class Stream:
         self.worker: ProcessId | None = None
         self.unacknowledged = 0
         self.awaits_end = False
-        """The program has asked for the completion since it last took an item."""
+        """The program has asked for the completion, and may wait for it at any time."""
 
 
 class Streams:
@@ -91,8 +91,7 @@ class Streams:
         number = return_number(stream.number, stream.consumed)
         # The worker may be waiting for a consumer that has caught up, or for room in the store.
         is_awaited = stream.consumed >= stream.arrived or number in self.references.registered
-        if stream.unacknowledged >= 8 or is_awaited or stream.awaits_end:
-            stream.awaits_end = False
+        if stream.unacknowledged >= 8 or is_awaited:
             self.acknowledge(stream)
         return number
 

@@ -78,6 +78,13 @@ def test_a_generator_keeps_to_its_share_until_the_program_asks_for_its_end(
         assert zray.get(generator.completed(), timeout=20) == COUNT
 
 
+def test_a_read_after_completed_brings_no_pause_back(endless_pauses, nodes, tmp_path):
+    generator = zray.remote(items).remote(tmp_path / "made")
+    end = generator.completed()
+    next(generator)
+    assert zray.get(end, timeout=20) == COUNT
+
+
 def test_no_pause_delays_another_call_a_deadline_or_an_explicit_backlog(
     endless_pauses, nodes, tmp_path
 ):
