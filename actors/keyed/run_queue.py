@@ -14,6 +14,7 @@ from zray.protocol import knobs
 
 from ..actor_call import ActorCall
 from ..methods.instance import Instance
+from ..methods.load_shedding import Durations
 from ..methods.mailbox import CallId, Mailbox
 from ..recovery.recorded_clocks import monotonic as _now
 from .fibers import Fibers
@@ -64,12 +65,25 @@ class RunQueue:
         self._fibers.hub.soon(self._run)
 
     def on_call(self, key: ActiveKey, call: ActorCall) -> None:
-        (self.timed if self.is_tick(call) else self.ready)[key] = None
+        if self.is_tick(call):
+            self.timed[key] = None
+        else:
+            self.ready[key], key.last_live = None, (call.client, call.number)
+
+    def takes_local(self, key: ActiveKey) -> bool:
+        """Return whether a key's next turn is one of its local calls.
+
+        Its due timers alternate with their ticks. Otherwise all would fire before any finished.
+        """
+        inbox, is_tick = key.mailbox.inbox, self.is_tick
+        is_due = is_tick(key.local[0].call)
+        key.has_fired = is_due and not (key.has_fired and inbox and is_tick(inbox[0]))
+        return key.has_fired or not is_due
 
     def make_ready(self, key: ActiveKey) -> None:
         inbox, is_tick = key.mailbox.inbox, self.is_tick
         if inbox:
-            is_timed = is_tick(inbox[-1]) and is_tick(inbox[0])
+            is_timed = is_tick(inbox[0]) and key.last_live not in self._open_calls.unfinished
         else:
             is_timed = bool(key.local) and is_tick(key.local[0].call)
         (self.timed if is_timed else self.ready)[key] = None
@@ -92,7 +106,10 @@ class RunQueue:
         del self.turns[turn]
         if turn.call.run is not None and (shedder := key.mailbox.default.shedder):
             is_cut_short = turn.call.is_cancelled and self._fibers.hub.loop is not None
-            shedder.finish(turn.call.run, _now(), is_cut_short=is_cut_short)
+            own = key.mailbox.durations
+            shedder.finish(turn.call.run, _now(), is_cut_short=is_cut_short, own=own)
+            if own is None and key.mailbox.inbox:
+                key.mailbox.durations = Durations()
         self.release(key)
 
     def release(self, key: ActiveKey) -> None:
@@ -102,6 +119,7 @@ class RunQueue:
             mailbox.default.running.clear()
             if not (mailbox.inbox or mailbox.parked) and mailbox is not self.no_mailbox:
                 mailbox.forget_all()  # The shard's own mailbox recognizes duplicates.
+                mailbox.durations = None
                 self.spare_mailboxes.append(mailbox)
                 key.mailbox = self.no_mailbox
         if key.local or mailbox.inbox or mailbox.parked:

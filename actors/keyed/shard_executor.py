@@ -543,7 +543,7 @@ class ShardExecutor:
         if (pauses.drain is not None or pauses.suspects.held) and pauses.pause_if_necessary(key):
             return
         taken: ActorCall | Skip | None
-        if key.local:
+        if key.local and self.queue.takes_local(key):
             if (hold := self.dispatcher.callers.hold) is not None and pauses.is_held(key, hold):
                 return
             local = key.local.pop(0)
@@ -562,9 +562,12 @@ class ShardExecutor:
             self.dispatcher.answer_skip(taken)
             self.open_calls.finish(taken.call.client, taken.call.number)
             self.queue.release(key)
-        elif (timer := mailbox.timer) is not None:
-            mailbox.timer = None
-            self.hub.at(timer.due_at, partial(self._on_batch_due, key, timer.first))
+        else:
+            if (timer := mailbox.timer) is not None:
+                mailbox.timer = None
+                self.hub.at(timer.due_at, partial(self._on_batch_due, key, timer.first))
+            if key.local:  # Its other timers may fill the batch.
+                self.queue.make_ready(key)
 
     def _recheck_and_run(self, turn: Turn) -> None:
         """Skip a call whose time other turns have used up since its task was created."""

@@ -106,7 +106,7 @@ class ActiveKey:
     __slots__ = (
         *("hook_timers", "local", "mailbox", "packed", "info", "slot", "state", "stored"),
         *("activation", "last_awaited", "timers", "transient", "turn", "value"),
-        "nbytes",
+        *("has_fired", "last_live", "nbytes"),
     )
 
     def __init__(self, packed: bytes, slot: bytes, mailbox: Mailbox, info: ExecutionInfo) -> None:
@@ -117,6 +117,10 @@ class ActiveKey:
         self.turn: Turn | None = None
         self.last_awaited: CallId | None = None
         """The latest of its calls that another key may wait for."""
+        self.last_live: CallId | None = None
+        """The latest of its calls that no timer has made."""
+        self.has_fired = False
+        """Whether the last choice between a due timer and a tick was for the timer."""
         self.activation: Activation | None = None
         self.value: Any = None
         self.transient: Transient | None = None

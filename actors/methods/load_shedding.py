@@ -12,6 +12,12 @@ timeout. If deadlines interrupt the calls, it is the minimum, because a try then
 that is left. At first, a call is shed only if it has less time left than that, because the queue
 may be a burst that drains by itself. A call of the backlog that was sent after the shedding began
 shows a standing queue (as in CoDel). Younger calls can take its slot, so it also needs a margin.
+
+A shed call gives no sample, so a wrong estimate could shed a whole burst. One of its calls
+therefore runs as a *probe*. If that finishes in time, the method's durations are forgotten.
+
+The keys of a shard share the durations. A key with a backlog also has its own, and the longer
+estimate counts, because the cheap calls of other keys would outvote its slow ones.
 """
 
 from __future__ import annotations
@@ -25,6 +31,8 @@ from zray.protocol import knobs
 from ..actor_call import Run
 
 _SAMPLES = 15
+_SHED_BEFORE_PROBE = 8
+"""A shorter burst gets no probe, because an actor at its capacity has many of those."""
 _REPLY_S = 0.005
 """The time for which a reply may wait for a commit, or for other replies."""
 _METHODS_MAX = knobs.rebuilds(256, tiny=1)
@@ -37,6 +45,28 @@ class Request(NamedTuple):
     method: str
     sent_at: float
     due_at: float
+    own: Durations | None = None
+    """Those of its key."""
+
+
+class Durations:
+    """The recent durations of each method."""
+
+    def __init__(self) -> None:
+        self.by_method: dict[str, deque[float]] = {}
+
+    def estimate_s(self, method: str, timeout_s: float, *, is_minimum: bool) -> float:
+        timely = sorted(each for each in self.by_method.get(method, ()) if each < timeout_s)
+        return timely[0 if is_minimum else (len(timely) - 1) // 2] if timely else 0.0
+
+    def record(self, method: str, took_s: float) -> None:
+        if method not in self.by_method:
+            if len(self.by_method) >= _METHODS_MAX:  # A caller may send any name.
+                knobs.reached("_METHODS_MAX")
+                self.by_method.clear()
+            # The zeros outvote the first runs, which are often slow.
+            self.by_method[method] = deque([0.0] * _SAMPLES, _SAMPLES)
+        self.by_method[method].append(took_s)
 
 
 class Shedder:
@@ -45,7 +75,9 @@ class Shedder:
     def __init__(self) -> None:
         self._began_at = self._backlog_until = -inf
         self._interrupts = False
-        self._durations_s: dict[str, deque[float]] = {}
+        self._until_probe: float = inf
+        """The calls of the burst that are still shed before its probe."""
+        self._durations = Durations()
 
     def is_backlog(self, sent_at: float) -> bool:
         return sent_at < self._backlog_until
@@ -55,10 +87,13 @@ class Shedder:
         if not self.is_backlog(request.sent_at):
             return False
         timeout_s = request.due_at - request.sent_at
-        needed_s = self._estimate_s(request.method, timeout_s)
+        needed_s = self._estimate_s(request.method, timeout_s, request.own)
         if request.sent_at > self._began_at:  # The margin takes at most half of the spare time.
             margin_s = needed_s if self._interrupts else needed_s + _REPLY_S
             needed_s += min(margin_s, (timeout_s - needed_s) / 2)
+        elif request.due_at - now < needed_s:
+            self._until_probe -= 1
+            return self._until_probe >= 0
         return request.due_at - now < needed_s
 
     def start(self, request: Request, now: float) -> Run:
@@ -66,31 +101,38 @@ class Shedder:
         timeout_s = request.due_at - request.sent_at
         return Run(request.method, timeout_s, now, request.due_at, since)
 
-    def finish(self, run: Run, now: float, *, is_cut_short: bool) -> bool:
+    def finish(
+        self, run: Run, now: float, *, is_cut_short: bool, own: Durations | None = None
+    ) -> bool:
         """Record the end of a run, and return whether the shedding goes on.
 
         Args:
             is_cut_short: whether it is a cancelled async call, whose duration is a lower bound.
+            own: that of its Request.
         """
-        took_s = now - run.started_at
+        method, took_s, left_s = run.method, now - run.started_at, run.due_at - run.started_at
         self._interrupts |= is_cut_short
-        if not is_cut_short or took_s > self._estimate_s(run.method, run.timeout_s):
-            self._record(run.method, took_s)
-        if run.shedding_since is None and now < run.due_at:
+        is_probe = self._until_probe < 0 < left_s < self._estimate_s(method, run.timeout_s, own)
+        for durations in filter(None, (self._durations, own)):
+            if is_probe and now < run.due_at and not is_cut_short:
+                durations.by_method.pop(method, None)
+            if not is_cut_short or took_s > durations.estimate_s(
+                method, run.timeout_s, is_minimum=True
+            ):
+                durations.record(method, took_s)
+        if is_probe:
+            self._until_probe = inf
+        if run.shedding_since is not None:
+            self._began_at = run.shedding_since
+        elif now >= run.due_at:
+            self._began_at, self._until_probe = now, _SHED_BEFORE_PROBE
+        else:
             return False
-        self._began_at = now if run.shedding_since is None else run.shedding_since
         self._backlog_until = now
         return True
 
-    def _estimate_s(self, method: str, timeout_s: float) -> float:
-        timely = sorted(each for each in self._durations_s.get(method, ()) if each < timeout_s)
-        return timely[0 if self._interrupts else (len(timely) - 1) // 2] if timely else 0.0
-
-    def _record(self, method: str, took_s: float) -> None:
-        if method not in self._durations_s:
-            if len(self._durations_s) >= _METHODS_MAX:  # A caller may send any name.
-                knobs.reached("_METHODS_MAX")
-                self._durations_s.clear()
-            # The zeros outvote the first runs, which are often slow.
-            self._durations_s[method] = deque([0.0] * _SAMPLES, _SAMPLES)
-        self._durations_s[method].append(took_s)
+    def _estimate_s(self, method: str, timeout_s: float, own: Durations | None) -> float:
+        return max(
+            each.estimate_s(method, timeout_s, is_minimum=self._interrupts)
+            for each in filter(None, (self._durations, own))
+        )

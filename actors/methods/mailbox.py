@@ -40,7 +40,7 @@ from zray.protocol.method_names import MethodField
 
 from ..actor_call import ActorCall, Delivery, Stamp
 from .batches import BATCHED, batch_of, members_of
-from .load_shedding import Request, Shedder
+from .load_shedding import Durations, Request, Shedder
 
 CallId = tuple[bytes, int]
 """A caller and its number for a call."""
@@ -242,6 +242,7 @@ class Mailbox:
         *("_admitted", "_batch_len", "_callers", "_due_len", "_late", "default", "groups", "inbox"),
         *("is_closed", "is_draining", "is_repeat", "is_serial", "last_numbers", "policy_of"),
         *("barrier", "barrier_method", "behind", "parked", "_parks_inbox", "timer", "_unadmitted"),
+        "durations",
     )
 
     def __init__(self, callers: Callers, limits: Mapping[str, int], *, is_serial: bool) -> None:
@@ -274,6 +275,8 @@ class Mailbox:
         self.barrier_method: str | None = None
         """The method whose calls are barriers, if the actor is concurrent and can be upgraded."""
         self.barrier: Barrier | None = None
+        self.durations: Durations | None = None
+        """Set while this is the mailbox of a key whose calls with deadlines queue."""
 
     # -- Events ----------------------------------------------------------------------------------
 
@@ -682,7 +685,7 @@ class Mailbox:
         _origin, _at, timeout_s, *_slack = deadline
         at = local_time(deadline, self._callers.node, call.since or now)
         method = call.method if type(call.method) is str else call.target.name
-        return Request(method, at - timeout_s, at + slack_s)
+        return Request(method, at - timeout_s, at + slack_s, self.durations)
 
     def _start_run(self, group: Group, call: ActorCall, now: float) -> None:
         """Time a call that starts. The oldest member with a deadline stands for a batch."""

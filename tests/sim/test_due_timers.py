@@ -1,5 +1,7 @@
 """Live calls and the due timers of a shard share its time."""
 
+from contextlib import suppress
+
 import pytest
 
 import zray
@@ -54,6 +56,37 @@ def test_a_live_call_passes_between_due_timers(cluster, monkeypatch, cls, window
             zray.get(users[key].work.remote("live", 0))
             assert len(cluster.notes) - before < 12
         cluster.run_until(lambda: cluster.notes.count("timer") == COUNT)
+
+
+@scenario
+def test_keys_with_many_timers_finish_ticks_and_answer_live_calls_meanwhile(cluster):
+    cluster.world.slow = 0.0
+    with cluster.driver(node := cluster.start()):
+        users, moment = zray.KeyedActors(User, name="users", shards=1), cluster.now + 5
+        zray.get([users[key].remind_at.remote(moment) for key in [*range(30)] * 20])
+        cluster.run_until(lambda: "timer" in cluster.notes)
+        assert cluster.ask(node, "shards")["rows"][0]["timers"] > 300
+        for key in range(3):
+            before = len(cluster.notes)
+            zray.get(users[key].work.remote("live", 0))
+            assert len(cluster.notes) - before < 30
+
+
+@scenario
+def test_cheap_calls_of_other_keys_do_not_keep_a_hot_key_from_shedding(cluster):
+    cluster.world.slow = 0.0
+    with cluster.driver(cluster.start()):
+        users, hot = zray.KeyedActors(User, name="users", shards=1), []
+        for key in range(300):
+            hot.append(users["hot"].work.options(timeout=0.5).remote("hot", 0.05))
+            cheap = users[key].work.options(timeout=0.5).remote("cheap", 0)
+            zray.wait([cheap], timeout=0)
+            cluster.sleep(0.025)
+        timely = 0
+        for ref in hot:
+            with suppress(errors.DeadlineExceededError):
+                timely += zray.get(ref) is None
+        assert timely > 120
 
 
 @pytest.mark.parametrize("cls", [User, AsyncUser])

@@ -157,6 +157,13 @@ def test_a_burst_of_quick_calls_behind_outliers_loses_nothing(history, outliers)
     assert simulate(jobs)["timely"] == fifo(jobs) >= history + 99
 
 
+@pytest.mark.parametrize("kind", ["serial", "batches"])
+def test_a_probe_saves_a_burst_of_calls_that_are_quicker_than_the_estimate(kind):
+    jobs = [Job(at, 0.3) for at in range(20)] + [Job(30.0, 0.6)]
+    assert simulate(jobs + [Job(30.3, 0.001)] * 100, **KINDS[kind])["timely"] >= 20 + 90
+    assert simulate(jobs + [Job(30.3, 0.3)] * 100)["late"] == 2
+
+
 def test_nothing_is_shed_before_a_call_has_finished_too_late():
     jobs = [Job(at, 0.3) for at in range(20)] + [Job(30.0, 0.3, 1.0), Job(30.0, 0.001)]
     assert simulate(jobs) == {"timely": 22}
@@ -224,4 +231,4 @@ def test_the_durations_of_unknown_methods_do_not_accumulate():
     shedder = Shedder()
     for name in "abcde":
         shedder.finish(shedder.start(Request(name, 0.0, 1.0), 0.0), 0.5, is_cut_short=False)
-    assert [*shedder._durations_s] == ["e"]
+    assert [*shedder._durations.by_method] == ["e"]
