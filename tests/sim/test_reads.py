@@ -393,6 +393,14 @@ def client(kind, number, replies):
             return
 
 
+def client_of_one_node(kind, number, replies):
+    """Wait for all clients, because the next node would refuse one that is still connecting."""
+    programs.note(("connected", number))
+    for each in range(CLIENTS):
+        programs.await_note(("connected", each))
+    client(kind, number, replies)
+
+
 def audit(kind, replies):
     handles = [account(kind, key) for key in range(KEYS)]
     names = {name for each in handles for name in zray.get(each.names.remote())}
@@ -442,11 +450,11 @@ def test_a_power_cut_loses_nothing_that_a_concurrent_client_has_seen(cluster, sy
     with cluster.driver(head):
         zray.get(account(kind).balance.remote())
         for each in range(CLIENTS):
-            cluster.run(head, client, kind, each, replies)
+            cluster.run(head, client_of_one_node, kind, each, replies)
         while len(replies) < count:
             cluster.sleep(0.0005)
         cluster.kill(head)
-    (path, synced), replies = syncs[-1], {**replies}  # A late client may join the next node.
+    (path, synced), replies = syncs[-1], {**replies}
     path.write_bytes(synced)
     with cluster.driver(cluster.restart(head)):
         audit(kind, replies)
