@@ -392,7 +392,11 @@ def cancel(setting):
 
 def timer(setting):
     note = f"timer {next(_numbers)}"
-    setting.run(lambda _service: _me().run.options(after=0.001).remote(_note, note) and None)
+
+    def set_timer(_service):
+        _me().run.options(after=0.001).remote(_note, note)
+
+    setting.run(set_timer)
     setting.cluster.run_until(lambda: programs.is_noted(note), what="the timer has not fired")
 
 
