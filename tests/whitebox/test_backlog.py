@@ -18,9 +18,9 @@ BESIDE_MAX, THROUGH_MAX = 2, 15
 """The growth of the work of an operation beside a pile, and of one that needs all of it."""
 REPEATS, OUTLIERS = 9, 3
 """The most expensive repeats do not count, because amortized work may fall into any of them."""
-BESIDE_BYTES_MIN, THROUGH_BYTES_MIN = 16 << 10, 256 << 10
-"""Fewer bytes count as this many. A checkpoint repeats up to 64 replies, and only a larger journal
-is ever rewritten."""
+BESIDE_BYTES_MIN, THROUGH_BYTES_MIN = 16 << 10, 512 << 10
+"""Fewer bytes count as this many. A checkpoint repeats up to 64 replies, and a smaller journal has
+not yet paid the amortized cost of its rewrites."""
 CENSUS = "brokers/state_api/node_status.py: _count_objects"
 """`status` needs the table of objects, which it counts in steps between the node's other work."""
 MANDATORY = {

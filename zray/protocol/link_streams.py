@@ -33,6 +33,8 @@ _FIRST_WINDOW_BYTES = 256 * 1024
 _LEAST_WINDOW_BYTES = 32 * 1024
 _QUEUE_DELAY_S = 0.1
 """The window holds what the link delivers in this time and two round trips."""
+_PROBES_MAX = knobs.tunes(32)
+"""The number of unanswered probes that a window remembers. It needs all that are in flight."""
 OVERHEAD_BYTES = 512
 """Each message is charged this much more than its frames, which also bounds their number."""
 ACKS_PER_WINDOW = 8
@@ -66,7 +68,7 @@ class Window:
         self._unprobed_bytes = 0
         self._base_s = 0.0
         """The round trip without a queue."""
-        self._probes: deque[tuple[float, int]] = deque(maxlen=_SAMPLES_MAX)
+        self._probes: deque[tuple[float, int]] = deque(maxlen=_PROBES_MAX)
         """The time of each unanswered probe, and the bytes that were ahead of it."""
 
     def on_transmit(self, nbytes: int) -> bool:
