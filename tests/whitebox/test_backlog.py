@@ -10,6 +10,7 @@ from tests.sim.backlog import OPERATIONS, PILES, Setting
 from tests.sim.conftest import small_heap  # noqa: F401
 from tests.sim.member import SimMember
 from tests.sim.work_meter import Work, WorkMeter
+from zray.actors.telemetry import stalls
 
 pytestmark = [pytest.mark.sim, pytest.mark.no_retry]
 
@@ -96,6 +97,8 @@ def cell(pile, kind):
 )
 def test_ten_times_the_pile_at_most_doubles_the_work_beside_it(monkeypatch, pile, kind):
     monkeypatch.setattr(SimMember, "check_every", 1 << 60)  # The checks scan every pile.
+    # The search for stalls visits all waiting calls, at an interval that grows with their number.
+    monkeypatch.setattr(stalls, "_OLD_S", 1e9)
     meter = WorkMeter(monkeypatch)
     small, large = (measure(meter, pile, kind, count) for count in (SMALL, LARGE))
     found = [text for name in small for text in excesses(name, small[name], large[name])]
