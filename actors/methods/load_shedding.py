@@ -83,7 +83,7 @@ class Shedder:
         return sent_at < self._backlog_until
 
     def is_hopeless(self, request: Request, now: float) -> bool:
-        """Return whether a waiting call must be shed."""
+        """Return whether a waiting call must be shed. A batch may ask twice for one call."""
         if not self.is_backlog(request.sent_at):
             return False
         timeout_s = request.due_at - request.sent_at
@@ -91,10 +91,12 @@ class Shedder:
         if request.sent_at > self._began_at:  # The margin takes at most half of the spare time.
             margin_s = needed_s if self._interrupts else needed_s + _REPLY_S
             needed_s += min(margin_s, (timeout_s - needed_s) / 2)
-        elif request.due_at - now < needed_s:
-            self._until_probe -= 1
-            return self._until_probe >= 0
+        elif self._until_probe <= 0:
+            return False
         return request.due_at - now < needed_s
+
+    def on_shed(self) -> None:
+        self._until_probe -= 1
 
     def start(self, request: Request, now: float) -> Run:
         since = self._began_at if self.is_backlog(request.sent_at) else None
@@ -112,7 +114,7 @@ class Shedder:
         """
         method, took_s, left_s = run.method, now - run.started_at, run.due_at - run.started_at
         self._interrupts |= is_cut_short
-        is_probe = self._until_probe < 0 < left_s < self._estimate_s(method, run.timeout_s, own)
+        is_probe = self._until_probe <= 0 < left_s < self._estimate_s(method, run.timeout_s, own)
         for durations in filter(None, (self._durations, own)):
             if is_probe and now < run.due_at and not is_cut_short:
                 durations.by_method.pop(method, None)

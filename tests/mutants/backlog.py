@@ -157,8 +157,8 @@ BACKLOG = (
     Fault(
         "backlog: a burst gets no probe",
         "actors/methods/load_shedding.py",
-        "return self._until_probe >= 0",
-        "return True",
+        "self._until_probe -= 1",
+        "pass",
         "tests/actors/methods/test_load_shedding.py -k probe",
     ),
     Fault(

@@ -67,6 +67,7 @@ def simulate(jobs, slots=1, *, interrupts=False, batch_size=0, is_journaled=Fals
             elif isinstance(taken, Skip):
                 counts[taken.reason] += 1
             else:
+                assert taken.members or not batch_size, "a batch method gets a single value"
                 index = members_of(taken)[0].number - 1
                 end = now + jobs[index].takes_s
                 if interrupts and not batch_size and end > due_at[index]:
