@@ -484,14 +484,17 @@ class ShardExecutor:
         elif is_upgrade:
             self.pauses.add_upgrade(call)
         elif packed is None:
-            action = partial(self.run_unkeyed, call)
-            if not (self.queue.ready and self._fences.hold(action, self._keys_of(call, name))):
-                action()
+            self._route_unkeyed(call, name)
         elif key is None:
             self._add_watch(packed, call)
         elif self.parts.replies.recovered:
             self.parts.replies.on_new_call(call)
         return True
+
+    def _route_unkeyed(self, call: ActorCall, name: str) -> None:
+        action = partial(self.run_unkeyed, call)
+        if not (self.queue.ready and self._fences.hold(action, self._keys_of(call, name))):
+            action()
 
     def _keys_of(self, call: ActorCall, name: str) -> Iterable[ActiveKey]:
         """Return the keys whose earlier calls can change the outcome of a call without a key."""
