@@ -87,8 +87,8 @@ BACKLOG = (
     Fault(
         "backlog: live calls queue behind ticks",
         "actors/keyed/run_queue.py",
-        "self.timed if self.is_tick(call) else self.ready",
-        "self.ready",
+        "if self.is_tick(call):",
+        "if False:",
         "tests/sim/test_due_timers.py",
     ),
     Fault(
