@@ -119,7 +119,6 @@ class RunQueue:
             mailbox.default.running.clear()
             if not (mailbox.inbox or mailbox.parked) and mailbox is not self.no_mailbox:
                 mailbox.forget_all()  # The shard's own mailbox recognizes duplicates.
-                mailbox.durations = None
                 self.spare_mailboxes.append(mailbox)
                 key.mailbox = self.no_mailbox
         if key.local or mailbox.inbox or mailbox.parked:

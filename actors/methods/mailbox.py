@@ -631,6 +631,7 @@ class Mailbox:
         """Prepare an empty mailbox for another key."""
         self.last_numbers.clear()
         self._late.clear()
+        self.durations = None
 
     def is_new(self, call: ActorCall) -> bool:
         return not self.has_admitted(call.client, call.number, is_late=call.oldest is not None)
