@@ -22,10 +22,10 @@ from zray.journal.checkpoints import CHANGES_SINCE, STORED_REFS, StoredRef
 from zray.protocol import knobs, outcome, version
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.sweep import Sweep
 from zray.refs import ObjectRef
 
 from ..recovery.ledger import Ledger
-from ..recovery.sweep import Sweep
 from .database import REFERENCES, RESULT
 
 if TYPE_CHECKING:

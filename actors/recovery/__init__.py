@@ -31,7 +31,6 @@ Files (P = pure state machine, S = does I/O):
     checkpointer.py        S  writes checkpoints: the I/O layer of commits.py
     ledger.py              S  the pending calls, timers and objects that checkpoints log once
     arrivals.py            S  reports the outcomes that those wait for
-    sweep.py               P  amortizes the scans of large tables
     last_checkpoint.py     P  recognizes calls that have changed nothing, and need no checkpoint
     rng_state.py           S  saves, loads and switches the global random generators
     recorded_clocks.py     S  routes the clocks and os.urandom() through the determinant log

@@ -38,6 +38,7 @@ from zray.protocol.method_names import (
     with_idempotency_key,
 )
 from zray.protocol.rows import CallingTask
+from zray.protocol.sweep import Sweep
 from zray.refs import ObjectRef
 from zray.serialization.blob import PLAIN
 from zray.session.routes import ActorRoute, persistent, sending_key
@@ -49,7 +50,6 @@ from ..method_warnings import warn_once
 from ..origins import running_origins
 from .call_matching import NESTED_BITS
 from .idempotency_keys import IdempotencyKeys, lane_at, lane_of
-from .sweep import Sweep
 
 _READY = "__ray_ready__"
 _WITHOUT_REDUCER = frozenset((*PLAIN, ObjectRef))

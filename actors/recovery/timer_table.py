@@ -27,6 +27,7 @@ from zray.journal.journal_reader import JournaledCall
 from zray.protocol import knobs
 from zray.protocol.ids import ObjectId
 from zray.protocol.method_names import name_of
+from zray.protocol.sweep import Sweep
 from zray.refs import restore
 from zray.serialization.instance_state import StateCodec
 from zray.session.routes import ActorRoute, from_timer
@@ -37,7 +38,6 @@ from ..methods.instance import Instance
 from ..methods.timer_clock import TimerClock
 from .ledger import Ledger
 from .object_archive import Ref
-from .sweep import Sweep
 
 if TYPE_CHECKING:
     from zray.actor import ActorMethod

@@ -13,18 +13,16 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from zray.protocol import knobs, outcome
+from zray.protocol import outcome
 from zray.protocol.ids import ActorId, NodeId, ObjectId
 from zray.protocol.purposes import Purpose
+from zray.protocol.sweep import Sweep
 
 from .ownership import ReplicaRow
 from .types import REPLICATION_WAITER, AckReplicated, ObjectEntry, Replicate, Replicated
 
 if TYPE_CHECKING:
     from .directory import ObjectDirectory
-
-_SCANNED_PER_TICK = knobs.tunes(128, tiny=1)
-"""While no node comes or goes, a tick pays for the check of this many replicas."""
 
 
 class ObjectReplication:
@@ -53,7 +51,7 @@ class ObjectReplication:
         """The replicas that this node stores for other owner nodes."""
         self._incoming: dict[ObjectId, set[NodeId]] = {}
         """The replicas that this node is pulling, with the nodes that await an acknowledgement."""
-        self._scan_credit = 0
+        self._sweep = Sweep()
         self._scanned_nodes: object = None
         """The successors at the last scan for missing replicas. A change makes the next one due."""
 
@@ -218,11 +216,10 @@ class ObjectReplication:
     def tick(self) -> None:
         """Replace missing replicas and retry failed pulls. Called a few times a second."""
         directory = self._directory
-        self._scan_credit += _SCANNED_PER_TICK
         nodes = self.successor(), {**directory.ownership.successors}
         count = len(self.replica_nodes) + len(self._local_replicas)
-        if nodes != self._scanned_nodes or self._scan_credit >= count:
-            self._scan_credit, self._scanned_nodes = 0, nodes
+        if nodes != self._scanned_nodes or self._sweep.is_due(count):
+            self._scanned_nodes = nodes
             self._replace_missing()
         for object_id in list(self._incoming):
             if REPLICATION_WAITER not in directory.entries[object_id].waiters:

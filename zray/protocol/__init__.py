@@ -46,6 +46,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     sizes.py              The size check for values that users supply, and the truncation of texts.
     specs.py              The specs of remote functions, actors and methods.
     state_schema.py       The tables and columns of the state API.
+    sweep.py              Amortizes the scans of large tables.
     transfer_messages.py  The messages of the chunked object transfer.
     units.py              Resource amounts as fixed-point integers.
     version.py            The releases of zray, and the protocol version in use.

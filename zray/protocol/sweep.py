@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zray.protocol import knobs
+from . import knobs
 
 _ENTRIES = knobs.tunes(64, tiny=1)
 """The number of entries that each occasion for a scan pays for."""
