@@ -251,8 +251,12 @@ class Attempts:
 
     def _calls(self) -> dict[bytes, list[Any]]:
         """Return the recorded calls to each actor."""
-        sequences = self._sequences.items()
+        sequences = self._each_sequence()
         return {name: each for name, each in sequences if type(name) is bytes and name != _ITEMS}
+
+    def _each_sequence(self) -> Iterator[tuple[str | bytes, list[Any]]]:
+        """Iterate over a copy of the names, because a finalizer that reads a clock adds one."""
+        return ((name, self._sequences[name]) for name in [*self._sequences])
 
     # -- Values ----------------------------------------------------------------------------------
 
@@ -286,7 +290,7 @@ class Attempts:
                 offset = round(shift_s * 1e9) if clock.name.endswith("_ns") else shift_s
         recorded = (
             sequence[min(len(sequence), _VALUES_MAX) - 1]
-            for name, sequence in self._sequences.items()
+            for name, sequence in self._each_sequence()
             if sequence and type(name) is str and name.startswith(prefix)
         )
         now = clock()
@@ -343,7 +347,7 @@ class Attempts:
 
     def kind_of_checksums(self) -> int | None:
         """Return the kind that the recorded outputs have, which all further ones must have too."""
-        for name, entries in self._sequences.items():
+        for name, entries in self._each_sequence():
             if type(name) is bytes and entries:
                 if name == _ITEMS:
                     return _item_of(entries[0]).kind
@@ -469,7 +473,7 @@ class Attempts:
 
     def snapshot(self) -> AttemptRecord:
         """Return a record that replaces all earlier ones."""
-        entries = [(name, entry) for name, each in self._sequences.items() for entry in each]
+        entries = [(name, entry) for name, each in self._each_sequence() for entry in each]
         self.unlogged = []
         counts = self.crashes, self.failures
         return AttemptRecord(self.call_id, self.written_at, *counts, entries, self.origin)

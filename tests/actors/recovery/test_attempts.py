@@ -1,5 +1,6 @@
 """Tests the values and the idempotency keys that a repeated call gets."""
 
+import sys
 from itertools import count
 
 import pytest
@@ -154,3 +155,33 @@ def test_a_note_is_journaled_only_with_other_entries():
     repeat = after_crash(first.take_record(0.0), first.take_record(0.0))[CALL]
     repeat.begin_repeat()
     assert (repeat.first_of("name"), repeat.last_of("name"), repeat.notes) == (1, 1, {})
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        Attempts.kind_of_checksums,
+        Attempts.begin_repeat,
+        Attempts.standing_outputs,
+        Attempts.snapshot,
+        lambda attempts: attempts.read("cpu in f", SteadyClock("cpu", lambda: 1.0, None)),
+    ],
+)
+def test_a_finalizer_may_read_a_clock_at_any_line(operation):
+    attempts, names = Attempts(CALL), map(str, count())
+    read(attempts, 1, 0)
+    attempts.add_call(b"catalog", SentCall("price", 1, 1))
+    lines = iter(range(200))
+
+    def finalize(_frame, _event, _argument):
+        if next(lines, None) is not None:
+            attempts.read(next(names), lambda: 0.0)
+        return finalize
+
+    previous = sys.gettrace()
+    sys.settrace(finalize)
+    try:
+        operation(attempts)
+    finally:
+        sys.settrace(previous)
+    assert after_crash(attempts.snapshot())[CALL].standing_outputs() == "a call of price"
