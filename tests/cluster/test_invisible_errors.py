@@ -208,6 +208,25 @@ def test_a_failed_background_task_of_a_key_is_reported(own_node):
         wait_until(lambda: listed("of a key") and "KeyError: 'of a key'" in output())
 
 
+def test_a_failed_timer_of_a_journaled_actor_is_reported_while_others_wait(own_node):
+    class Reminders:
+        def start(self):
+            me = zray.get_runtime_context().current_actor
+            for delay_s in (*[3600] * 20, 0.01):
+                me.fail.options(after=delay_s).remote()
+
+        def fail(self):
+            raise KeyError("of a timer")
+
+        def ping(self):
+            pass
+
+    actor = zray.remote(Reminders).options(recovery="state").remote()
+    with printed() as output:
+        zray.get(actor.start.remote())
+        wait_until(lambda: zray.get(actor.ping.remote()) or "KeyError: 'of a timer'" in output())
+
+
 def test_a_timer_whose_actor_has_died_is_reported(own_node):
     feed = zray.remote(Feed).remote()
     feed.identity.options(after=3600).remote()
