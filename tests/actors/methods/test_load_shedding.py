@@ -151,11 +151,12 @@ def test_methods_of_uneven_length_gain_timely_answers_overall(kind):
 
 @pytest.mark.parametrize("history", [0, 30])
 @pytest.mark.parametrize("outliers", [1, 3])
-def test_a_burst_of_quick_calls_behind_outliers_loses_nothing(history, outliers):
+@pytest.mark.parametrize("burst", [50, 150])  # In the longer one, later calls replace shed ones.
+def test_a_burst_of_quick_calls_behind_outliers_loses_nothing(history, outliers, burst):
     jobs = [Job(0.01 * at, 0.001) for at in range(history)]
     jobs += [Job(1.0 + at, 0.45) for at in range(outliers - 1)] + [Job(outliers, 0.6)]
-    jobs += [Job(outliers + 0.2, 0.001)] * 150
-    assert simulate(jobs)["timely"] == fifo(jobs) >= history + 99
+    jobs += [Job(outliers + 0.2, 0.001)] * burst
+    assert simulate(jobs)["timely"] == fifo(jobs) >= history + min(burst, 99)
 
 
 @pytest.mark.parametrize("kind", ["serial", "batches"])
