@@ -162,7 +162,7 @@ class Checkpointer:
         started_at = _now()
         self.write()  # This releases the replies.
         sync_s = 0.0 if self._durability is None else self._durability.journal.sync_s
-        commits.record_commit(_now() - started_at + sync_s)
+        commits.commit_s = _now() - started_at + sync_s
         calls = commits.take_outbox()
         if calls and replica is None:
             self.send_calls(calls)

@@ -116,10 +116,9 @@ class Commits:
         """The numbers of the calls in the outbox that unfinished turns wait for."""
         self._digests = array("I")
         """The checksums of the results that no record has yet."""
-        self._commit_s = -inf
-        """The duration of the shorter of the last two commits. The first one waits for no call,
-        because it ends the recovery, which only the actor's own thread may do."""
-        self._last_commit_s = inf
+        self.commit_s = -inf
+        """The duration of the last commit with its sync, from the I/O layer. The first one waits
+        for no call, because it ends the recovery, which only the actor's own thread may do."""
         self._delayed_s = 0.0
         self._runs_s: dict[MethodField, tuple[float, float]] = {}
         """The durations of each method's last two runs."""
@@ -234,18 +233,10 @@ class Commits:
     def record_delay(self, took_s: float) -> None:
         self._delayed_s += took_s
 
-    def record_commit(self, took_s: float) -> None:
-        """Take note of a commit's duration, with its sync.
-
-        One slow commit says little, because a garbage collection or the disk may have stalled it.
-        It must not make the next replies wait twice as long again.
-        """
-        self._commit_s, self._last_commit_s = min(took_s, self._last_commit_s), took_s
-
     def may_wait_for(self, method: MethodField) -> bool:
         """Return whether a run of this method may share the checkpoint of the dirty calls."""
-        is_quick = min(self._runs_s.get(method, (inf,))) < _QUICK_S + self._commit_s
-        return is_quick and self._delayed_s < _DELAY_S + 2 * self._commit_s
+        is_quick = min(self._runs_s.get(method, (inf,))) < _QUICK_S + self.commit_s
+        return is_quick and self._delayed_s < _DELAY_S + 2 * self.commit_s
 
     # -- Checkpoints -------------------------------------------------------------------------------
 

@@ -235,13 +235,6 @@ COMMITS = (
         "tests/zray/serialization/test_built_in_states.py",
     ),
     Fault(
-        "group commit: one stalled commit sets the delay of the next",
-        "actors/recovery/commits.py",
-        "min(took_s, self._last_commit_s), took_s",
-        "took_s, took_s",
-        "tests/actors/recovery/test_commits.py",
-    ),
-    Fault(
         "shortcuts: the last state selects the encoding",
         "zray/serialization/instance_state.py",
         " - {_NewInstance}",

@@ -82,7 +82,7 @@ def test_the_outbox_stays_closed_until_the_checkpoint():
 def test_a_commit_waits_only_for_quick_methods_and_not_for_ever():
     commits = new_commits()
     waits_for = commits.may_wait_for
-    commits.record_commit(0.002)
+    commits.commit_s = 0.002
     for method, took_s in (("quick", 0.0001), ("medium", 0.001), ("slow", 0.005)):
         commits.record_run(method, took_s)
     answers = [waits_for(each) for each in ("quick", "medium", "slow", "unknown")]
@@ -94,20 +94,6 @@ def test_a_commit_waits_only_for_quick_methods_and_not_for_ever():
         commits.record_run("quick", 0.0001)
         group_len += 1
     assert group_len == pytest.approx(140, abs=1)
-
-
-@pytest.mark.parametrize(
-    ("commits_s", "delay_s"), [([0.002, 0.5], 0.014), ([0.5, 0.002], 0.014), ([0, 0.5, 0.5], 1.01)]
-)
-def test_one_stalled_commit_does_not_delay_the_next_one(commits_s, delay_s):
-    commits = new_commits()
-    commits.record_run("quick", 0)
-    for took_s in commits_s:
-        commits.record_commit(took_s)
-    commits.record_delay(delay_s - 0.001)
-    assert commits.may_wait_for("quick")
-    commits.record_delay(0.002)
-    assert not commits.may_wait_for("quick")
 
 
 def test_the_next_incarnation_learns_what_the_last_one_was_doing():
