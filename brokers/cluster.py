@@ -2,7 +2,8 @@
 
 Cluster assembles the components that exist only in a cluster, owns the peer links, performs the
 handshake (LINK_HELLO), and notifies every component when a node joins or is lost. Each component
-registers its own message handlers and timers.
+registers its own message handlers. Those below the top layer get only the lower parts that they
+use, and reach the higher ones through the callbacks that are wired here.
 
 A link survives broken connections (zray/net/peer_links.py). If it ends all the same, that is not a
 death; only the GCS declares a node dead. But messages may have been lost with the link,
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -25,6 +26,7 @@ from zray.net.peer_links import LINK_TIMEOUT_S_MIN
 from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.codec import encode, kind_of
 from zray.protocol.ids import node_of
+from zray.protocol.limits import LINEAGE_COPIES
 from zray.protocol.link_packets import outbound_only_address
 from zray.protocol.peer_messages import BulkPort, NodeDetails
 from zray.protocol.roles import Role
@@ -32,13 +34,18 @@ from zray.protocol.roles import Role
 from .actor_manager.lease_enforcement import LeaseEnforcement
 from .actor_manager.remote_actors import RemoteActors
 from .actor_manager.shard_moves import ShardMoves
+from .actor_manager.spec_replication import SpecReplication
 from .actor_manager.subscriptions import ActorSubscriptions
 from .draining import Draining
 from .failover.actors import ActorFailover
 from .failover.inheritance import Inheritance
 from .failover.lineage import LineageFailover
+from .gcs_client.connection import GcsConnection
 from .gcs_client.function_table import RemoteFunctions
-from .gcs_client.gcs_service import GcsService
+from .gcs_client.leader_tracker import LeaderTracker
+from .gcs_client.successor import SuccessorRegistration
+from .gcs_client.tables import GcsTables
+from .gcs_service import GcsService
 from .handlers import consumer_probes, liveness, process_death
 from .handlers.commands import kill_worker, perform_objects
 from .handlers.job_cancellation import on_cancel_driver
@@ -48,11 +55,12 @@ from .journals.journal_copies import JournalCopies
 from .journals.journal_gc import JournalCollector
 from .journals.journal_replication import JournalReplication
 from .lineage.replicas import LineageReplicas
+from .objects.ownership_transfer import OwnershipTransfer
 from .objects.remote_objects import RemoteObjects
 from .peers.acl_sync import KeyListSharing
 from .peers.deferred_messages import DeferredMessages
-from .peers.dispatch import handle
-from .peers.members import TASKS, LostNode, Member, Members
+from .peers.dispatch import Dispatcher
+from .peers.members import TASKS, LocalNode, LostNode, Member, Members
 from .peers.membership import (
     Dial,
     DropMember,
@@ -72,7 +80,6 @@ if TYPE_CHECKING:
     from zray.net.peer_router import Sender
     from zray.store.lease_table import LeaseTable
 
-    from .gcs_client.connection import GcsConnection
     from .gcs_client.proxy import GcsProxy
     from .io_ports import ClusterIO
     from .node import Node
@@ -127,12 +134,9 @@ class Cluster:
         self.node = node
         self.keys = keys
         self.role = node.role
-        self.membership = Membership(node.node_id)
         self.gcs_proxy: GcsProxy | None = None
         """Set if this node runs a GCS process: on the head and on other voters."""
         self._ended_jobs: deque[str] = deque()
-        self.losses: Counter[bytes] = Counter()
-        """The number of times that the link to each node was lost. It is sent in LINK_HELLO."""
         self.lost_nodes: deque[LostNode] = deque(maxlen=_LOST_NODES_MAX)
         """The most recently lost nodes, for diagnostics."""
         self._has_warned = False
@@ -142,45 +146,135 @@ class Cluster:
         """The last tick at which the GCS had not admitted this node."""
         self.context = io.context
         self.inbox, self.links, self.deliveries = io.inbox, io.links, io.deliveries
-        self.refused = 0
-        """The number of rejected messages from other nodes."""
         self.has_more = True
         """Whether the inbox may have a message, or other work waits for serve()."""
         self._has_handshakes = True
         """Whether the peer port may have a handshake or a closed connection."""
 
-        # Peers.
-        self.members = Members(self)
-        self.key_list_sharing = KeyListSharing(self, key_role)
-        self.rejections = Rejections(self)
-        self.relays = Relays(self, self._end_unread)
+        # Peers. The layers follow from the lowest up, and a lambda calls a part of a later one.
+        self.membership = Membership(node.node_id)
+        self.members = Members(
+            node.loop,
+            self.links,
+            self.membership,
+            flush_refs=lambda: perform_objects(node) if node.objects.commands else None,
+            buffer=lambda *message: self.remote_objects.buffer_until_joined(*message),
+        )
+        local = LocalNode(node.node_id, node.role, node.loop, self.members, self.membership)
+        self.local = local
+        self.successors = Successors(self.membership, self.members, lambda: self.gcs_service.head())
+        self.key_list_sharing = KeyListSharing(local, self.inbox, self.keys, key_role)
+        self.relays = Relays(
+            *(local, node.processes, node.sender, self.deliveries),
+            requester_of=node.scheduler.remote_grants.requester_of,
+            admit_from_gateway=lambda peer, sealed: self.rejections.gateways.admit(peer, sealed),
+            refuse=node.refuse,
+            end=self._end_unread,
+        )
+        self.rejections: Rejections = Rejections(
+            local, self.inbox, self.relays, lambda: node.version.current, self.node_lost
+        )
         self.deferred_messages = DeferredMessages(self.catch_up)
-        self.gcs_service = GcsService(self)
-        self.successors = Successors(self.membership, self.members, self.gcs_service.head)
+        self.dispatcher = Dispatcher(
+            local, self.relays, self.rejections, self.deferred_messages, self.node_lost
+        )
 
-        # Tasks and objects.
+        # Lineage and objects.
+        perform = partial(perform_objects, node)
+        self.lineage = LineageReplicas(
+            *(local, node.processes, self.relays, node.local_tables, node.directory),
+            copies=node.settings.get("lineage_copies", LINEAGE_COPIES),
+            is_successor_registered=lambda: self.actor_failover.is_successor_registered(),
+            on_first_backup_changed=lambda: self.successor_registration.tick(),
+        )
+        transfer = OwnershipTransfer(
+            *(local, self.successors, node.objects.ownership, perform),
+            successor=lambda: self.actor_failover.successor(),
+            leaves_first=lambda other: self.draining.leaves_first(other),
+            on_announced=lambda: self.actor_failover.refresh_owners(),
+            on_reports_complete=lambda dead: self.lineage_failover.on_reports_complete(dead),
+        )
+        self.remote_objects: RemoteObjects = RemoteObjects(
+            *(local, node.objects, node.store, transfer, io.bulk, perform),
+            address=io.bulk_address,
+        )
+
+        # Actors.
+        manager = node.actor_manager
+        self.spec_replication = SpecReplication(
+            lambda job: node.processes.jobs.get(job), node.sender.pid_of, node.loop.boot_clock
+        )
+        self.lease_enforcement = LeaseEnforcement(
+            *(local, node.sender, node.workers, manager, leases),
+            free_name=lambda actor: self.gcs_tables.free_name(actor),
+        )
+        self.remote_actors = RemoteActors(
+            *(local, self.successors, manager, node.actor_terminations),
+            wait_registered=lambda actor: self.gcs_tables.wait_registered(actor),
+        )
+        self.actor_subscriptions = ActorSubscriptions(
+            local, node.processes, node.sender, self.successors, manager, self.catch_up
+        )
+        self._shard_moves = ShardMoves(
+            *(local, node.scheduler.spillback.table, manager, node.planned_stops),
+            owned=lambda: self.journal_copies.owned.values(),
+            other_copies=lambda: self.journal_copies.other_copies(),
+            is_any_draining=lambda: self.draining.is_draining or bool(self.draining.others),
+        )
+
+        # The client of the GCS.
+        self.gcs = GcsConnection(
+            *(local, self.key_list_sharing, LeaderTracker(self.inbox.address)),
+            random_bytes=node.random_bytes,
+            redial=self._redial,
+            request_join=lambda done: self.gcs_service.request_join(done),
+            on_joined=lambda incarnation: self.gcs_service.joined(incarnation),
+            perform_membership=self.perform_membership,
+            on_tick=lambda: self.successor_registration.tick(),
+        )
+        self.successor_registration: SuccessorRegistration = SuccessorRegistration(
+            *(node.node_id, self.gcs.session.request),
+            lineage_replica=lambda: self.lineage.replication.first_backup,
+            on_changed=lambda successor: self.actor_failover.on_successor_changed(successor),
+        )
+        self.gcs_tables: GcsTables = GcsTables(
+            *(local, node.processes, node.local_tables, manager),
+            *(node.actor_terminations, self.remote_actors, self.gcs.session),
+            after_replication=lambda done: self.actor_failover.after_replication(done),
+        )
+        self.remote_functions = RemoteFunctions(
+            *(local, node.processes, node.sender, node.local_tables, self.gcs_tables),
+            partial(code_arrived, node),
+            ended_jobs=node.scheduler.ended_jobs,
+            job_of=node.job_of,
+        )
+
+        # Journals.
+        self.journals = JournalReplication(
+            *(local, node.sender, self.successors, node.restart_pins, manager),
+            *(self.spec_replication, node.replica_syncs),
+            directory=node.journal_directory,
+            successor_of=lambda actor: self.actor_failover.successor_of(actor),
+            replicate_objects=node.objects.replication.replicate,
+            when_recorded=node.revival.when_recorded,
+            remove_journal=node.revival.remove_journal,
+        )
+        self.journal_copies: JournalCopies = JournalCopies(
+            local, manager, self.spec_replication, self.journals
+        )
+        self._journal_collector = JournalCollector(
+            local, self.successors, node.restart_pins, manager, self.remote_actors, self.journals
+        )
+
+        # The top layer, which knows the whole node.
+        self.gcs_service: GcsService = GcsService(self)
         self.spillback_handlers = SpillbackHandlers(self)
         self.remote_workers: dict[bytes, Process] = self.spillback_handlers.remote_workers
-        self.remote_functions = RemoteFunctions(self, partial(code_arrived, node))
-        self.remote_objects = RemoteObjects(
-            self, io.bulk, io.bulk_address, partial(perform_objects, node)
-        )
-        self.lineage = LineageReplicas(self)
-        self.lineage_failover = LineageFailover(self)
+        self.gcs.session.watch_loads(self.spillback_handlers.on_loads_published)
+        self.lineage_failover: LineageFailover = LineageFailover(self)
         self.inheritance = Inheritance(self)
-
-        # Actors and their journals.
-        self.lease_enforcement = LeaseEnforcement(self, leases)
-        self.remote_actors = RemoteActors(self)
-        self.actor_subscriptions = ActorSubscriptions(self)
-        self.actor_failover = ActorFailover(self)
-        self.journals = JournalReplication(self)
-        self.journal_copies = JournalCopies(self)
-        self._journal_collector = JournalCollector(self)
-
-        self.draining = Draining(self)
-        self._shard_moves = ShardMoves(self)
-        self.gcs: GcsConnection = self.gcs_service.open_session()
+        self.actor_failover: ActorFailover = ActorFailover(self)
+        self.draining: Draining = Draining(self)
 
         self.members.on_any_peer(peer_messages.LinkHello, self.on_hello)
         self.members.on(peer_messages.ProbeConsumer, partial(consumer_probes.on_peer_probe, self))
@@ -192,7 +286,12 @@ class Cluster:
         node.loop.watch(control, self._on_handshake)
         node.loop.watch(self.links.descriptor, self._read_links, may_only_relay=True)
         node.loop.watch(self.deliveries.descriptor, self.deliveries.serve, may_only_relay=True)
-        node.loop.call_every(SWEEP_S, self.tick)
+        for part in (
+            *(self.key_list_sharing, self.relays, self.gcs_service, self.remote_functions),
+            *(self.remote_objects, self.lineage, self.actor_failover, self.draining),
+            *(self._shard_moves, self),
+        ):
+            node.loop.call_every(SWEEP_S, part.tick)
 
     # -- polling ---------------------------------------------------------------------------------
 
@@ -243,7 +342,7 @@ class Cluster:
         if self.has_more or self.inbox.has_pending:
             self._take_messages()
         if self.deferred_messages.ready:
-            self.deferred_messages.replay(partial(handle, self))
+            self.deferred_messages.replay(self.dispatcher.handle)
         self.relays.flush_deliveries()
         while self.members.overflowed:
             peer = self.members.overflowed.pop()
@@ -260,7 +359,7 @@ class Cluster:
                 self.has_more = self.inbox.has_departures and not serves_handshakes
                 break
             sender, header, payloads = received
-            handle(self, sender, header, payloads)
+            self.dispatcher.handle(sender, header, payloads)
             if not serves_handshakes and self.inbox.is_drained():
                 self.has_more = False
                 break
@@ -269,13 +368,6 @@ class Cluster:
             knobs.reached("_BATCH_BYTES")
         while self.inbox.departed:
             self._departed(self.inbox.departed.popleft())
-
-    def refuse(self, peer: bytes, error: Exception) -> None:
-        """Count and log a message of another node whose handler has failed."""
-        self.refused += 1
-        if self.refused < 100:
-            bug = None if isinstance(error, errors.ZrayError) else error
-            _log.warning(f"refused a message of node {peer.hex()}: {error!r}", exc_info=bug)
 
     def relay_only(self) -> None:
         """Handle incoming messages for as long as they only need relaying.
@@ -289,7 +381,7 @@ class Cluster:
                 self.has_more = inbox.has_pending
                 break
             sender, header, payloads = received
-            handle(self, sender, header, payloads)
+            self.dispatcher.handle(sender, header, payloads)
             self.has_more = not inbox.is_drained()
             if node.loop.is_dirty or not self.has_more:
                 break
@@ -322,8 +414,8 @@ class Cluster:
         self._tend_dialling()
         # Remote drivers come and go as nodes, so drop the counts of dead ones, which never
         # reconnect.
-        for lost in [each for each in self.losses if self.membership.is_dead(each)]:
-            del self.losses[lost]
+        for lost in [each for each in self.members.losses if self.membership.is_dead(each)]:
+            del self.members.losses[lost]
             self.node.actor_manager.process_died(lost, "its node is dead")  # It may be a watcher.
             process_death.unsubscribe(self.node, lost)
 
@@ -377,7 +469,7 @@ class Cluster:
     def check(self) -> None:
         """Assert the invariants of the state machines that only a cluster has."""
         self.membership.check()
-        self.remote_objects.barrier.check()
+        self.members.barrier.check()
         self.lease_enforcement.leases.check()
         self.lease_enforcement.fences.check()
         self.gcs.session.check()
@@ -424,6 +516,10 @@ class Cluster:
         if self.members.joining.pop(link, None) is not None:
             self.links.drop(link)
 
+    def _redial(self, address: str) -> None:
+        self.stop_dialling(address)
+        self.ensure_dialling(address)
+
     def _tend_dialling(self) -> None:
         """Close the links that are not needed, and let a driver without a route start over."""
         links = self.links
@@ -461,7 +557,7 @@ class Cluster:
             gcs=self.gcs.leader_tracker.fields if self.gcs.is_located else None,
             role=self.role,
             incarnation=self.membership.incarnation,
-            losses=list(self.losses.items()),
+            losses=list(self.members.losses.items()),
             bulk=self.remote_objects.bulk_port,
             total=node.resources.total,
             load=node.scheduler.spillback.load_report(node.loop.now).report(),
@@ -568,10 +664,10 @@ class Cluster:
         """Return how often the sender of a LINK_HELLO has lost this node."""
         return dict(details.losses).get(self.node.node_id, 0)
 
-    def has_left(self, peer: bytes) -> bool:
-        """Return whether a peer was a member. The end of a link may overtake its last messages."""
-        was_member = peer in self.losses or self.membership.is_dead(peer)
-        return was_member and peer not in self.members
+    def is_available(self, other: bytes) -> bool:
+        """Return whether an actor can restart on a node: it is reachable and not draining."""
+        is_linked = other in self.members and other not in self.draining.others
+        return is_linked or other == self.node.node_id
 
     def _disconnected(self, link: bytes, reason: str) -> None:
         for member in list(self.members.values()):
@@ -602,7 +698,7 @@ class Cluster:
                 node.loop.call_at(node.loop.now + _LAST_MESSAGES_S, partial(self.inbox.end, stream))
             else:
                 self.inbox.end(stream)
-        self.losses[peer] += 1
+        self.members.losses[peer] += 1
         if member.role is Role.NODE:  # The loss of a remote driver is routine.
             nodes_before = len(self.members.nodes) + 1
             row = LostNode(node.clock(), peer, reason, member.address, member.details, nodes_before)

@@ -29,8 +29,6 @@ from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import UPGRADE_DRAIN_S
 
-from .processes.loop import SWEEP_S
-
 if TYPE_CHECKING:
     from .cluster import Cluster
 
@@ -74,7 +72,6 @@ class Draining:
         cluster.members.on(peer_messages.Drain, self.on_drain)
         cluster.members.on(peer_messages.Leaving, self.on_leaving)
         cluster.members.on_any_peer(peer_messages.Stopping, self.on_stopping)
-        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     @property
     def waits_for(self) -> list[str] | None:

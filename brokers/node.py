@@ -72,14 +72,17 @@ from zray.protocol.roles import Role
 from .actor_manager.manager import ActorManager
 from .actor_manager.planned_stops import PlannedStops
 from .actor_manager.termination import ActorTerminations
-from .code.holders import CodeHolders
 from .failover import object_recovery
 from .failover.lost_jobs import LostJobs
+from .failover.revival import Revival
 from .gcs_client.shared_tables import SharedTables, StandaloneTables
 from .handlers import preloading, refusals
+from .handlers.code_holders import CodeHolders
 from .handlers.commands import perform_all
 from .handlers.fate_sharing import FateSharing
 from .handlers.handover import Handovers
+from .handlers.journaled_names import JournaledNames
+from .handlers.placement_groups import PlacementGroupManager
 from .handlers.process_death import process_died
 from .handlers.process_messages import MESSAGE_HANDLERS
 from .handlers.process_rpc import (
@@ -87,18 +90,14 @@ from .handlers.process_rpc import (
 )
 from .journals.backup_marks import BackupMarks
 from .journals.disk_jobs import DiskJobs
-from .journals.journaled_names import JournaledNames
-from .journals.revival import Revival
 from .memory_monitor import MemoryMonitor
 from .objects.directory import ObjectDirectory
 from .objects.restart_pins import RestartPins
 from .objects.store import Store
-from .placement_groups.manager import PlacementGroupManager
 from .processes.deferred_calls import DeferredRpcs
 from .processes.exit_status import DriverExits
 from .processes.handshake import Handshakes
 from .processes.jobs import JOB_VARIABLE, job_of
-from .processes.log_forwarding import LogForwarder
 from .processes.log_rotation import rotate_log
 from .processes.loop import SWEEP_S
 from .processes.outcomes import error_outcome
@@ -115,6 +114,7 @@ from .state_api.peer_queries import PeerQueries
 from .state_api.process_queries import ProcessQueries
 from .state_api.recent_counts import SAMPLE_S, RecentCounts
 from .state_api.stall_warnings import StallWarnings
+from .telemetry.log_forwarding import LogForwarder
 from .version_follower import VersionFollower
 
 if TYPE_CHECKING:
@@ -181,6 +181,37 @@ class Node:
         self._unread_streams = UnreadStreams()
         self.loop.call_every(SWEEP_S, self._sweep)  # The timers of all components follow this one.
 
+        # Local processes. The layers follow from the lowest up, as in Cluster.
+        self.context, self.inbox, self.peers = io.context, io.inbox, io.peers
+        self.processes = Processes()
+        self.sender = ProcessSender(
+            self.node_id, self.loop, self.processes, self.peers, self._on_own_states
+        )
+        self.log_forwarder = LogForwarder(
+            self.node_id,
+            self.sender,
+            self.processes.drivers,
+            job_of=self._job_of_worker,
+            log=self.output_log,
+        )
+        self.driver_exits = DriverExits(self.loop)
+        self.workers = io.open_workers(
+            on_lines=self.log_forwarder.add,
+            on_partial_line=self.log_forwarder.on_partial_line,
+            on_forked=partial(preloading.worker_forked, self),
+            on_preloaded=partial(preloading.imports_ended, self),
+        )
+        self.handshakes = Handshakes(
+            self.node_id,
+            self.directory,
+            self._joined,
+            loop=self.loop,
+            listener=io.listener,
+            processes=self.processes,
+            workers=self.workers,
+        )
+        self.loop.register(self.inbox.descriptor, READABLE)
+
         # Objects.
         self.objects: ObjectDirectory = ObjectDirectory(
             b"" if settings.get("cluster") is None else self.node_id,
@@ -238,35 +269,28 @@ class Node:
             boot_clock=self.loop.boot_clock,
             is_ephemeral=self.is_ephemeral,
             untried_node=self.scheduler.feasibility.untried_node,
-            is_node_available=lambda node: (
-                self.cluster is None or self.cluster.journals.is_available(node)
-            ),
+            is_node_available=lambda node: self.cluster is None or self.cluster.is_available(node),
         )
         self.actor_terminations = ActorTerminations(self.actor_manager)
-        self.planned_stops = PlannedStops(self)
-        self.fate_sharing = FateSharing(self)
-        self.handovers = Handovers(self)
-        self.placement_groups = PlacementGroupManager(self)
+        self.planned_stops = PlannedStops(
+            *(self.node_id, self.loop, self.sender, self.scheduler.remote_grants),
+            self.actor_manager,
+            raise_watermarks=lambda: self.revival.raise_watermarks(),
+        )
 
-        # Local processes.
-        self.context, self.inbox, self.peers = io.context, io.inbox, io.peers
-        self.processes = Processes()
-        self.sender = ProcessSender(self)
+        # Names and journals.
+        self.shared_tables: SharedTables = StandaloneTables(
+            self.loop, self.local_tables, self.actor_manager, self.actor_terminations
+        )
+        """join() replaces these tables with those of the GCS."""
+        self.replica_syncs = DiskJobs(self.loop)
+        self.backup_marks = BackupMarks(
+            *(self.loop, self.journal_directory, io.journal_store),
+            replicated=lambda: self.cluster.journals.replica_nodes() if self.cluster else (),
+        )
+
+        # The top layer, which knows the whole node.
         self.version = VersionFollower(self)
-        self.log_forwarder = LogForwarder(
-            self.node_id,
-            self.sender,
-            self.processes.drivers,
-            job_of=self._job_of_worker,
-            log=self.output_log,
-        )
-        self.driver_exits = DriverExits(self.loop)
-        self.workers = io.open_workers(
-            on_lines=self.log_forwarder.add,
-            on_partial_line=self.log_forwarder.on_partial_line,
-            on_forked=partial(preloading.worker_forked, self),
-            on_preloaded=partial(preloading.imports_ended, self),
-        )
         self.memory_monitor = MemoryMonitor(
             self.scheduler,
             self.workers,
@@ -274,22 +298,9 @@ class Node:
             limit_bytes=self.settings.get("worker_memory") or 0,
             drivers=self.processes.drivers.values,
         )
-        self.handshakes = Handshakes(
-            self.node_id,
-            self.directory,
-            self._joined,
-            loop=self.loop,
-            listener=io.listener,
-            processes=self.processes,
-            workers=self.workers,
-        )
-        self.loop.register(self.inbox.descriptor, READABLE)
-
-        # Names, and what outlives a restart.
-        self.shared_tables: SharedTables = StandaloneTables(self)
-        """join() replaces these tables with those of the GCS."""
-        self.replica_syncs = DiskJobs(self.loop)
-        self.backup_marks = BackupMarks(self)
+        self.fate_sharing = FateSharing(self)
+        self.handovers = Handovers(self)
+        self.placement_groups = PlacementGroupManager(self)
         self.revival: Revival = Revival(self, io.journal_store)
         self.journaled_names: JournaledNames = JournaledNames(self)
         self.lost_jobs = LostJobs(self, io.restart_jobs)
@@ -311,7 +322,10 @@ class Node:
     def join(self, cluster: Cluster) -> None:
         """Complete a cluster node, before its event loop runs."""
         self.cluster = cluster
-        self.shared_tables = cluster.gcs.tables
+        self.shared_tables = cluster.gcs_tables
+        self.sender.join(
+            cluster.remote_workers, cluster.to_process, cluster.relays.flush_deliveries
+        )
         self.scheduler.spillback.in_cluster = True
         self.version.join(cluster)
         self.placement_groups.join(cluster)
@@ -320,7 +334,7 @@ class Node:
         self.handovers.join(cluster)
         self.queries.join(cluster)
         self.stall_warnings.join(cluster)
-        self.log_forwarder.join(cluster)
+        self.log_forwarder.join(cluster.local)
         object_recovery.join(cluster)
 
     # -- polling ---------------------------------------------------------------------------------
@@ -710,11 +724,11 @@ class Node:
 
     def filter_forwards(self, process: Process, received: Sequence[Buffer]) -> Iterable[bytes]:
         """Relay a process's messages for other nodes, and return its remaining RPCs in order."""
-        return (
-            map(bytes, received)
-            if self.cluster is None
-            else self.cluster.relays.filter_forwards(process, received)
-        )
+        if self.cluster is None:
+            return map(bytes, received)
+        if self.log_forwarder.unsent:
+            self.log_forwarder.flush()  # The printed lines of a call precede its result.
+        return self.cluster.relays.filter_forwards(process, received)
 
     def handle_rpc(self, process: Process, packed: bytes) -> None:
         """Handle one RPC of a process. A malformed RPC is counted and is never fatal."""
@@ -748,6 +762,10 @@ class Node:
         process_died(self, process_id, reason)
 
     # -- sending ---------------------------------------------------------------------------------
+
+    def _on_own_states(self, message: messages.ActorState) -> None:
+        self.restart_pins.on_states(message.states)
+        self.handovers.on_states(message.states)
 
     def _reclaim_from_clients(self) -> None:
         for process_id in self.processes.by_id:

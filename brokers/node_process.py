@@ -42,8 +42,8 @@ from zray.protocol.units import STORE
 from zray.protocol.version import own_release
 from zray.store.segment import Segment, default_capacity_bytes
 
-from .code.collector import start_collectors
 from .failover.lost_jobs import spawn_restart
+from .handlers.code_collector import start_collectors
 from .handlers.process_death import DRIVER_ENDED
 from .io_ports import ClusterIO, NodeIO
 from .lineage.local_tables import LocalTables
@@ -99,7 +99,7 @@ def serve(
     node.on_ready = lambda: _report_ready(node, report, ready_fd)
     _log.info(f"node {node.node_id.hex()} runs in {directory}, pid {os.getpid()}")
     if not node.embedded:
-        node.loop.spawn(collect_job_files(node))
+        node.loop.spawn(collect_job_files(node.loop, node.directory, node.shared_tables.kv))
     _tune_gc()
     trimmer = HeapTrimmer(lambda: process_usage(os.getpid())["memory_bytes"])
     node.loop.call_every(_TRIM_S, trimmer.tick)
@@ -290,7 +290,7 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
     from zray.store.lease_table import LeaseTable
 
     from .cluster import Cluster
-    from .gcs_client.local_replica import LocalReplica
+    from .local_replica import LocalReplica
 
     keys = None if settings.get("keys") is None else ClusterKeys.load(settings["keys"])
     host = settings.get("host", "127.0.0.1")

@@ -70,4 +70,4 @@ class VersionFollower:
         node = self._node
         if node.cluster is None:
             return node.local_tables.run_command(command)
-        return await node.cluster.gcs.tables.request(command, timeout_s=OPERATOR_TIMEOUT_S)
+        return await node.cluster.gcs_tables.request(command, timeout_s=OPERATOR_TIMEOUT_S)

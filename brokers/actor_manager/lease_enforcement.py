@@ -8,19 +8,19 @@ workers whose lease has expired.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.store.lease_table import SLOTS, LeaseTable
 
+from ..peers.members import LocalNode
+from ..processes.sender import ProcessSender
+from ..processes.worker_pool import WorkerPool
 from .fencing import ActorFences, FreeName
 from .leases import ActorLeases
-from .manager import Start
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
+from .manager import ActorManager, Start
 
 _log = logging.getLogger(__name__)
 
@@ -33,21 +33,24 @@ _BUFFERED_MESSAGES_MAX = knobs.raises(64)
 worker, and the actor restarts or fails as after a crash."""
 
 
+@dataclass(eq=False)
 class LeaseEnforcement:
-    """The actor leases of one node, both as an executing node and as an owner node.
+    """The actor leases of one node, both as an executing node and as an owner node."""
 
-    Args:
-        table: the shared table of expiry times that the zygote enforces.
-    """
+    _local: LocalNode
+    _sender: ProcessSender
+    _workers: WorkerPool
+    _actor_manager: ActorManager
+    table: LeaseTable
+    """The shared table of expiry times that the zygote enforces."""
+    free_name: Callable[[ActorId], None]
+    """Gets a dead actor that has certainly stopped running."""
 
-    def __init__(self, cluster: Cluster, table: LeaseTable) -> None:
-        node = cluster.node
-        self._cluster, self._node, self._loop = cluster, node.node_id, node.loop
-        self._members, self._membership = cluster.members, cluster.membership
-        self._actor_manager, self._workers = node.actor_manager, node.workers
-        self.leases = ActorLeases(node.node_id)
+    def __post_init__(self) -> None:
+        self._node = self._local.node_id
+        self._loop = self._local.loop
+        self.leases = ActorLeases(self._node)
         self.fences = ActorFences()
-        self.table = table
         self.table.set_expiry(_UNGUARDED, float("inf"))
         self._slots: dict[NodeId, int] = {}
         self._tick_at = 0.0
@@ -57,9 +60,9 @@ class LeaseEnforcement:
         self._settled_at: dict[ProcessId, float] = {}
         """For each remote worker taken over in a failover, the time by which any other incarnation
         of its actor has stopped."""
-        cluster.members.on(peer_messages.RenewActorLease, self.on_renew)
-        cluster.members.on(peer_messages.ActorLeaseRenewed, self.on_renewed)
-        cluster.members.on(peer_messages.WorkersExited, self.on_workers_ended)
+        self._local.members.on(peer_messages.RenewActorLease, self.on_renew)
+        self._local.members.on(peer_messages.ActorLeaseRenewed, self.on_renewed)
+        self._local.members.on(peer_messages.WorkersExited, self.on_workers_ended)
 
     # -- periodic work ---------------------------------------------------------------------------
 
@@ -79,7 +82,7 @@ class LeaseEnforcement:
         handled.
         """
         now = self._loop.now
-        self.leases.own_until = self._membership.lease_until
+        self.leases.own_until = self._local.membership.lease_until
         self.fences.tick(now)
         if now >= self._tick_at and self._is_used:
             self._tick_at = now + _TICK_S
@@ -93,7 +96,7 @@ class LeaseEnforcement:
             self._actor_manager.commands.extend(starts.values())
 
     def _perform(self) -> None:
-        fences, members = self.fences, self._members
+        fences, members = self.fences, self._local.members
         for send in self.leases.outbox.take():
             assert isinstance(send.message, peer_messages.PeerMessage)
             if send.peer in members:
@@ -101,7 +104,7 @@ class LeaseEnforcement:
         commands, fences.commands = fences.commands, []
         for command in commands:
             if isinstance(command, FreeName):
-                self._cluster.gcs.tables.free_name(command.actor)
+                self.free_name(command.actor)
             else:
                 self._actor_manager.worker_stopped(command.worker)
 
@@ -189,7 +192,7 @@ class LeaseEnforcement:
             each for each in self._buffered if self.leases.owner_nodes[each] == owner_node
         ]:
             for header, payloads in self._buffered.pop(worker):
-                self._cluster.node.sender.send_packed(worker, header, payloads)
+                self._sender.send_packed(worker, header, payloads)
 
     # -- as the owner node -----------------------------------------------------------------------
 
@@ -218,7 +221,9 @@ class LeaseEnforcement:
         """
         for actor in actors:
             self.fences.actor_started(actor, owner_node, is_shared=False)
-        self.fences.worker_lost(owner_node, self._membership.dead_leases_end_at, self._loop.now)
+        self.fences.worker_lost(
+            owner_node, self._local.membership.dead_leases_end_at, self._loop.now
+        )
 
     def take_over_running(self, actor: ActorId, worker: ProcessId) -> None:
         """Take over an actor of a dead owner node that keeps running in its worker."""
@@ -229,7 +234,7 @@ class LeaseEnforcement:
         self.fences.actor_started(actor, worker, is_shared=False)
         # The dead node may have started another incarnation, which stops only with its lease.
         granted_until = self.leases.extend(executing_node, now)
-        self._settled_at[worker] = max(granted_until, self._membership.dead_leases_end_at)
+        self._settled_at[worker] = max(granted_until, self._local.membership.dead_leases_end_at)
 
     def is_settled(self, worker: ProcessId) -> bool:
         """Return whether every other incarnation of this worker's actor has certainly stopped."""
@@ -271,6 +276,6 @@ class LeaseEnforcement:
 
     def close(self, *, all_ended: bool) -> None:
         """Shut down. If all workers are dead, tell the other nodes, so that they need not wait."""
-        for member in self._members if all_ended else ():
-            self._members.send(member, peer_messages.WorkersExited())
+        for member in self._local.members if all_ended else ():
+            self._local.members.send(member, peer_messages.WorkersExited())
         self.table.close()

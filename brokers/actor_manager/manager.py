@@ -168,7 +168,7 @@ class Death(Struct, frozen=True):
     journal_node: NodeId = b""
     """The node that still has the actor's journal, or b""."""
     is_lost: bool = False
-    """The actor was lost with a node, so it may be revived (brokers/journals/revival.py)."""
+    """The actor was lost with a node, so it may be revived (brokers/failover/revival.py)."""
     reason: EndReason = CRASHED
     is_shared: bool = False
     crash: messages.ActorCrashed | None = None

@@ -13,18 +13,20 @@ from __future__ import annotations
 import itertools
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import UPGRADE_DRAIN_S
 from zray.protocol.messages import Quiesce, QuiesceReply
 
+from ..processes.loop import Loop
+from ..processes.sender import ProcessSender
+from ..scheduling.remote_grants import RemoteGrants
+from .manager import ActorManager
 from .quiescence import Quiescence
-
-if TYPE_CHECKING:
-    from ..node import Node
 
 _log = logging.getLogger(__name__)
 
@@ -43,14 +45,20 @@ class _Move(NamedTuple):
     """Gets the duration of a failed attempt. Without it, the deadline forces the move."""
 
 
+@dataclass(eq=False)
 class PlannedStops:
     """The moves that wait for running calls, and the stop of this node."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._loop = node.loop
-        self._manager = node.actor_manager
-        self._round_ids = (node.node_id + each.to_bytes(8) for each in itertools.count())
+    _node_id: NodeId
+    _loop: Loop
+    _sender: ProcessSender
+    _grants: RemoteGrants
+    _manager: ActorManager
+    raise_watermarks: Callable[[], Awaitable[None]]
+    """Has the GCS record the progress of this node's journals."""
+
+    def __post_init__(self) -> None:
+        self._round_ids = (self._node_id + each.to_bytes(8) for each in itertools.count())
         self._moves: dict[ProcessId, _Move] = {}
         self._own: Quiescence | None = None
         self._stop_reason = ""
@@ -146,10 +154,10 @@ class PlannedStops:
         self._stop_node_if_due()
 
     def _own_workers(self) -> list[ProcessId]:
-        leases = self._node.scheduler.remote_grants.leases
+        leases = self._grants.leases
         workers = [worker for worker, lease in leases.items() if lease.for_actor]
         for worker, actor_ids in self._manager.by_worker.items():
-            is_local = node_of(worker) == self._node.node_id
+            is_local = node_of(worker) == self._node_id
             actors = (self._manager.actors[each] for each in actor_ids)
             if any(
                 not a.is_served and (is_local or not (a.outlives_owner_node and a.keeps_worker))
@@ -173,8 +181,7 @@ class PlannedStops:
     async def _stop_after_watermarks(self) -> None:
         stop = partial(self._loop.stop, self._stop_reason, is_requested=True)
         timer = self._loop.call_at(self._loop.now + _WATERMARKS_S, stop)
-        if (claims := self._node.revival.claims) is not None:
-            await claims.stale_copies.raise_watermarks()
+        await self.raise_watermarks()
         self._loop.cancel(timer)
         stop()
 
@@ -183,9 +190,9 @@ class PlannedStops:
     def forward(self, worker: ProcessId, message: Quiesce) -> None:
         """Pass the QUIESCE of a move on to its worker."""
         if self._own is None or worker not in self._own.workers:
-            if node_of(worker) == self._node.node_id:
+            if node_of(worker) == self._node_id:
                 self.last_move_at = self._loop.now
-            self._node.sender.notify(worker, message)
+            self._sender.notify(worker, message)
 
     def on_reply(self, worker: ProcessId, reply: QuiesceReply) -> None:
         if self._own is not None:
@@ -216,7 +223,7 @@ class PlannedStops:
             for worker in sorted(own.workers):
                 is_needed = len(ahead) > (worker in ahead)
                 request = Quiesce(own.round, _HOLD_S, own.admission, is_needed)
-                self._node.sender.notify(worker, request)
+                self._sender.notify(worker, request)
             self._stop_node_if_due()
         if self._moves or self._own is not None:
             self._poll_in(_POLL_S)

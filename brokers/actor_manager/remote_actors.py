@@ -8,17 +8,16 @@ owner node replies once no termination is in progress (termination.py).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
 from zray import errors
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, node_of
 
-from .termination import KILLED
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
-
+from ..peers.members import LocalNode
+from ..peers.successors import Successors
+from .manager import ActorManager
+from .termination import KILLED, ActorTerminations
 
 OWNER_NODE_TIMEOUT_S = 10.0
 """The longest wait for an unreachable owner node to reconnect or to fail over."""
@@ -26,14 +25,25 @@ _POLL_S = 0.05
 _UNREACHABLE = "its owner node is unreachable"
 
 
+@dataclass(eq=False)
 class RemoteActors:
     """This node's queries about the actors of other nodes, and its replies to theirs."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._node = cluster, cluster.node
-        cluster.members.on_request(peer_messages.ActorRequest, self._on_request)
-        cluster.members.spawn_on(peer_messages.WatchActor, self._on_watch)
-        cluster.members.spawn_on(peer_messages.KillActor, self._on_kill)
+    _local: LocalNode
+    _successors: Successors
+    _manager: ActorManager
+    _terminations: ActorTerminations
+    wait_registered: Callable[[ActorId], Awaitable[None]]
+    """Waits while this node is registering an actor with the GCS."""
+
+    def __post_init__(self) -> None:
+        self._local.members.on_request(peer_messages.ActorRequest, self._on_request)
+        self._local.members.spawn_on(peer_messages.WatchActor, self._on_watch)
+        self._local.members.spawn_on(peer_messages.KillActor, self._on_kill)
+
+    def is_own(self, actor: ActorId) -> bool:
+        """Return whether this node is an actor's owner node, perhaps after a failover."""
+        return self._successors.owner_node_of(actor) == self._local.node_id
 
     async def at_owner_node(
         self,
@@ -50,9 +60,9 @@ class RemoteActors:
         Raises:
             ActorUnavailableError: the node has neither reconnected nor failed over in time.
         """
-        cluster, loop = self._cluster, self._node.loop
-        deadline = loop.now + OWNER_NODE_TIMEOUT_S + cluster.membership.extra_wait_s
-        while (owner_node := cluster.successors.owner_node_of(actor)) != b"":
+        loop = self._local.loop
+        deadline = loop.now + OWNER_NODE_TIMEOUT_S + self._local.membership.extra_wait_s
+        while (owner_node := self._successors.owner_node_of(actor)) != b"":
             if owner_node is not None:
                 try:
                     return await request(owner_node, actor)
@@ -60,9 +70,9 @@ class RemoteActors:
                     if error.reason != _UNREACHABLE or not is_idempotent:
                         raise
             else:
-                cluster.membership.want_link(node_of(actor), loop.now)
+                self._local.membership.want_link(node_of(actor), loop.now)
             if loop.now >= deadline:
-                raise _unreachable_error(actor, cluster.membership.owner_node_of(actor))
+                raise _unreachable_error(actor, self._local.membership.owner_node_of(actor))
             await loop.sleep(_POLL_S)
         return 0
 
@@ -72,15 +82,14 @@ class RemoteActors:
         Raises:
             ActorUnavailableError: the link has ended, or the actor's termination takes too long.
         """
-        cluster, node = self._cluster, self._node
-        if owner_node == node.node_id:
-            await cluster.gcs.tables.wait_registered(actor)
-            return await node.actor_terminations.settled(actor, node.loop.now)
+        if owner_node == self._local.node_id:
+            await self.wait_registered(actor)
+            return await self._terminations.settled(actor, self._local.loop.now)
         try:
             request = peer_messages.ActorRequest(actor=actor)
-            reply = await cluster.members.request(owner_node, request, peer_messages.ActorReply)
+            reply = await self._local.members.request(owner_node, request, peer_messages.ActorReply)
         except errors.ClusterError:
-            if cluster.successors.owner_node_of(actor) == b"":
+            if self._successors.owner_node_of(actor) == b"":
                 return 0
             raise _unreachable_error(actor, owner_node) from None
         if reply.error:
@@ -93,18 +102,18 @@ class RemoteActors:
         self, _peer: NodeId, message: peer_messages.ActorRequest
     ) -> peer_messages.ActorReply:
         try:
-            incarnations = await self.incarnations(self._node.node_id, message.actor)
+            incarnations = await self.incarnations(self._local.node_id, message.actor)
         except errors.ActorUnavailableError as error:
             return peer_messages.ActorReply(error=str(error))
         return peer_messages.ActorReply(incarnations=incarnations)
 
     async def _on_watch(self, peer: NodeId, message: peer_messages.WatchActor) -> None:
-        await self._cluster.gcs.tables.wait_registered(message.actor)
-        self._node.actor_manager.watch(peer, message.actor)
+        await self.wait_registered(message.actor)
+        self._manager.watch(peer, message.actor)
 
     async def _on_kill(self, _peer: NodeId, message: peer_messages.KillActor) -> None:
-        await self._cluster.gcs.tables.wait_registered(message.actor)
-        self._node.actor_manager.kill(
+        await self.wait_registered(message.actor)
+        self._manager.kill(
             message.actor,
             KILLED,
             no_restart=message.no_restart,

@@ -8,22 +8,22 @@ is postponed if the shard's running calls do not finish soon.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.ids import ActorId, NodeId, node_of
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.peer_messages import MoveShard, ShardPlace, ShardReport, ShardSet
 
-from ..processes.loop import SWEEP_S
+from ..peers.members import LocalNode
+from ..resources.load_table import LoadTable
 from ..resources.node_resources import read_request
 from ..resources.node_selection import SPREAD
-from .manager import ALIVE, Actor
+from .manager import ALIVE, Actor, ActorManager
+from .planned_stops import PlannedStops
 from .shard_balancer import REPORT_S, ShardBalancer
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
 
 _log = logging.getLogger(__name__)
 
@@ -34,51 +34,53 @@ _RETRY_PER_STALL = 9
 """A postponed move also waits for this multiple of the time for which it has held the calls."""
 
 
+@dataclass(eq=False)
 class ShardMoves:
     """The owner node's and the coordinator's side of the rebalancing of shards."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        node = cluster.node
-        self._cluster, self._own, self._loop = cluster, node.node_id, node.loop
-        self._manager, self._table = node.actor_manager, node.scheduler.spillback.table
-        self._stops = node.planned_stops
+    _local: LocalNode
+    _table: LoadTable
+    _manager: ActorManager
+    _stops: PlannedStops
+    owned: Callable[[], Iterable[Actor]]
+    """Returns this node's actors with survives="node"."""
+    other_copies: Callable[[], Mapping[ActorId, NodeId]]
+    """Returns the node with the other up-to-date copy of each journal, or b""."""
+    is_any_draining: Callable[[], bool]
+
+    def __post_init__(self) -> None:
         self._postponed: set[ActorId] = set()
         self._balancer = ShardBalancer()
         self._report_at = 0.0
-        cluster.members.on(ShardReport, self._on_report)
-        cluster.members.on(MoveShard, self._on_move)
-        node.loop.call_every(SWEEP_S, self.tick)
+        self._local.members.on(ShardReport, self._on_report)
+        self._local.members.on(MoveShard, self._on_move)
 
     @property
     def _coordinator(self) -> NodeId:
         return min(self._table.candidates, default=b"")
 
-    @property
-    def _is_any_draining(self) -> bool:
-        return self._cluster.draining.is_draining or bool(self._cluster.draining.others)
-
     def tick(self) -> None:
-        now, coordinator = self._loop.now, self._coordinator
+        now, coordinator = self._local.loop.now, self._coordinator
         if now >= self._report_at and len(self._table.candidates) > 1 and (sets := self._sets()):
             self._report_at = now + REPORT_S
-            if coordinator == self._own:
-                self._on_report(self._own, ShardReport(sets))
-            elif coordinator in self._cluster.members:
-                self._cluster.members.send(coordinator, ShardReport(sets))
-        may_move = coordinator == self._own and not self._is_any_draining
+            if coordinator == self._local.node_id:
+                self._on_report(self._local.node_id, ShardReport(sets))
+            elif coordinator in self._local.members:
+                self._local.members.send(coordinator, ShardReport(sets))
+        may_move = coordinator == self._local.node_id and not self.is_any_draining()
         if (move := self._balancer.tick(self._table.candidates, now, may_move=may_move)) is None:
             return
-        if move.owner_node == self._own:
-            self._on_move(self._own, move.message)
-        elif move.owner_node in self._cluster.members:
-            self._cluster.members.send(move.owner_node, move.message)
+        if move.owner_node == self._local.node_id:
+            self._on_move(self._local.node_id, move.message)
+        elif move.owner_node in self._local.members:
+            self._local.members.send(move.owner_node, move.message)
 
     def _on_report(self, owner_node: NodeId, report: ShardReport) -> None:
-        self._balancer.reported(owner_node, report.sets, self._loop.now)
+        self._balancer.reported(owner_node, report.sets, self._local.loop.now)
 
     def _sets(self) -> list[ShardSet]:
-        shards = [*filter(_is_movable, self._cluster.journal_copies.owned.values())]
-        copies = self._cluster.journal_copies.other_copies() if shards else {}
+        shards = [*filter(_is_movable, self.owned())]
+        copies = self.other_copies() if shards else {}
         sets: dict[tuple[str, str], ShardSet] = {}
         for actor in shards:
             name = actor.spec.namespace, (actor.spec.name or "").rpartition("/")[0]
@@ -117,7 +119,7 @@ class ShardMoves:
         actor = self._manager.actors.get(order.actor)
         if actor is None or actor.incarnation != order.incarnation or not _is_movable(actor):
             return
-        is_current = sender == self._coordinator and not self._is_any_draining
+        is_current = sender == self._coordinator and not self.is_any_draining()
         if is_current and actor.worker is not None and order.node in self._targets(actor):
             finish = partial(self._finish, actor, order.node)
             self._stops.move(actor.worker, _ATTEMPT_S, finish, partial(self._postpone, actor))
@@ -132,8 +134,8 @@ class ShardMoves:
 
     def _postpone(self, actor: Actor, stalled_s: float) -> None:
         self._postponed.add(actor.actor)
-        retry_at = self._loop.now + _RETRY_S + _RETRY_PER_STALL * stalled_s
-        self._loop.call_at(retry_at, partial(self._postponed.discard, actor.actor))
+        retry_at = self._local.loop.now + _RETRY_S + _RETRY_PER_STALL * stalled_s
+        self._local.loop.call_at(retry_at, partial(self._postponed.discard, actor.actor))
 
 
 def _is_movable(actor: Actor) -> bool:

@@ -10,9 +10,9 @@ back.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -20,20 +20,27 @@ from zray.protocol import messages, peer_messages
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 
+from ..peers.members import LocalNode
+from ..peers.successors import Successors
+from ..processes.registry import Processes
+from ..processes.sender import ProcessSender
 from .death_notices import death_row, send_states
-from .manager import Death
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
+from .manager import ActorManager, Death
 
 
+@dataclass(eq=False)
 class ActorSubscriptions:
     """The local processes that watch actors of other nodes."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._node, self._sender = cluster.node, cluster.node.sender
-        self._members, self._successors = cluster.members, cluster.successors
-        self._membership, self._catch_up = cluster.membership, cluster.catch_up
+    _local: LocalNode
+    _processes: Processes
+    _sender: ProcessSender
+    _successors: Successors
+    _manager: ActorManager
+    catch_up: Callable[[Callable[[], None]], None]
+    """Brings the node table up to date and then calls back."""
+
+    def __post_init__(self) -> None:
         self._subscribed_at: dict[ActorId, NodeId] = {}
         """The owner node at which each watched actor is subscribed."""
         self.awaiting_failover: set[ActorId] = set()
@@ -44,14 +51,14 @@ class ActorSubscriptions:
         """
         self._executing_nodes: dict[ActorId, NodeId] = {}
         """The executing node of each watched actor, as its owner node last reported it."""
-        cluster.members.on(peer_messages.ActorState, self.on_actor_state)
-        cluster.members.on(peer_messages.ProcessDied, self.on_process_died)
+        self._local.members.on(peer_messages.ActorState, self.on_actor_state)
+        self._local.members.on(peer_messages.ProcessDied, self.on_process_died)
 
     def watch(self, process: ProcessId, actor: ActorId) -> None:
         """Subscribe a process to the state of a remote actor."""
-        if self._membership.may_be_new_driver(node_of(actor)):
+        if self._local.membership.may_be_new_driver(node_of(actor)):
             # A handle may overtake its owner's row of the node table, and would look dead.
-            self._catch_up(partial(self._watch, process, actor))
+            self.catch_up(partial(self._watch, process, actor))
         else:
             self._watch(process, actor)
 
@@ -66,17 +73,17 @@ class ActorSubscriptions:
         if owner_node is None:
             self.awaiting_failover.add(actor)
             self._subscribed_at.pop(actor, None)
-            self._membership.want_link(node_of(actor), self._node.loop.now)
+            self._local.membership.want_link(node_of(actor), self._local.loop.now)
             return
         self.awaiting_failover.discard(actor)
         if owner_node == b"":
             self._report_dead(actor, sorted(self._forget(actor)), cause)
-        elif owner_node in self._members:
+        elif owner_node in self._local.members:
             self._subscribed_at[actor] = owner_node
-            self._members.send(owner_node, peer_messages.WatchActor(actor))
+            self._local.members.send(owner_node, peer_messages.WatchActor(actor))
         else:
             for process in sorted(self._forget(actor)):
-                self._node.actor_manager.watch(process, actor)
+                self._manager.watch(process, actor)
 
     def _forget(self, actor: ActorId) -> set[ProcessId]:
         self._executing_nodes.pop(actor, None)
@@ -95,10 +102,10 @@ class ActorSubscriptions:
             actor, worker, started = row.actor, row.process, row.started
             endpoint = None
             if worker is not None:
-                local_worker = self._node.processes.by_id.get(worker)
+                local_worker = self._processes.by_id.get(worker)
                 if local_worker is not None:
                     endpoint = local_worker.details["endpoint"]
-                elif node_of(worker) in self._members:
+                elif node_of(worker) in self._local.members:
                     endpoint = ""
                 if actor in self.by_actor:
                     self._executing_nodes[actor] = node_of(worker)

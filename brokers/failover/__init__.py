@@ -8,4 +8,5 @@ Files (P = pure state machine, S = does I/O):
     inheritance.py        S  releases the dead nodes of which nothing is left
     lineage.py            S  finds the tasks of a dead node's objects in the replica of its lineage
     lost_jobs.py          S  restarts the detached jobs that no live node knows any more
+    revival.py            S  revives named detached actors that no live node knows any more
 """

@@ -38,22 +38,21 @@ class WorkerFailover:
             lambda owner_node: (
                 owner_node in membership.dead_incarnations and owner_node not in membership.living
             ),
-            self._has_successor,
+            cluster.successors.has_live_owner,
         )
         self._unhandled_messages: list[tuple[ProcessId, ActorExit]] = []
         """The messages that local workers sent to the dead owner node, which this node has yet to
         handle."""
         cluster.members.on(peer_messages.FailoverWorkers, self.handle_failover_workers)
 
-    def _has_successor(self, owner_node: NodeId) -> bool:
-        return self._membership.has_live_owner(owner_node, self._cluster.gcs_service.head())
-
     # -- on the executing node -------------------------------------------------------------------
 
     def on_owner_node_lost(self, member: Member) -> None:
         """Kill the workers that a lost node had leased, except those whose actors may fail over."""
         owner_node, now = member.node, self._node.loop.now
-        may_fail_over = member.role is Role.NODE and self._has_successor(owner_node)
+        may_fail_over = member.role is Role.NODE and self._cluster.successors.has_live_owner(
+            owner_node
+        )
         workers = self._node.scheduler.remote_grants.node_lost(
             owner_node, keeps_actors=may_fail_over
         )

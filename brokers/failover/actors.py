@@ -14,13 +14,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from zray.protocol import peer_messages
-from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
+from zray.protocol.ids import ActorId, NodeId, node_of
 from zray.protocol.roles import Role
 
 from ..actor_manager.manager import Actor
-from ..actor_manager.spec_replication import SpecReplication
 from ..processes.jobs import JOB_VARIABLE, is_actor_id
-from ..processes.loop import SWEEP_S
 from .actor_adoption import WorkerFailover
 from .journal_locations import JournalLocations
 
@@ -41,11 +39,9 @@ class ActorFailover:
         self._cluster, self._node = cluster, cluster.node
         self._members, self._membership = cluster.members, cluster.membership
         self.worker_failover: WorkerFailover = WorkerFailover(cluster)
-        self.spec_replication = SpecReplication(
-            lambda job: self._node.processes.jobs.get(job),
-            self._pid_of,
-            self._node.loop.boot_clock,
-        )
+        self.spec_replication = cluster.spec_replication
+        self._tables = cluster.gcs_tables
+        self._registration = cluster.successor_registration
         self._locations = JournalLocations(self._node.node_id)
         self._probed: tuple[NodeId, int] | None = None
         """The successor and the version of the last request for an acknowledgement."""
@@ -56,13 +52,8 @@ class ActorFailover:
         """The actors that this node has taken over."""
         cluster.members.on(peer_messages.ReplicateActor, self.handle_actor_spec)
         cluster.members.on(peer_messages.ForgetActor, self.handle_actor_ended)
-        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     # -- as the owner node -----------------------------------------------------------------------
-
-    def _pid_of(self, worker: ProcessId) -> int:
-        process = self._node.sender.process_of(worker)
-        return 0 if process is None else process.pid
 
     def on_successor_changed(self, successor: NodeId) -> None:
         """Replicate the actors to the new successor that the GCS has confirmed (b"": none)."""
@@ -130,7 +121,7 @@ class ActorFailover:
         if locations.acknowledged == locations.version:
             return
         if not successor:
-            if self._cluster.gcs.successor_registration.is_known:
+            if self._registration.is_known:
                 locations.on_acknowledged(locations.version)
         elif self._probed != (successor, locations.version):
             self._probed = successor, locations.version
@@ -150,19 +141,11 @@ class ActorFailover:
         # Draining separately waits until a replica is complete.
         return actor.spec.survives_node or actor.journal_node != self._node.node_id
 
-    def on_journal_replicated(self, actor_id: ActorId, source: NodeId) -> None:
-        """Record that the replica of a journal is complete, as its owner node or the successor."""
-        if actor_id in self._node.actor_manager.actors:
-            self._node.actor_manager.journal_replicated(actor_id)
-        elif source != self._node.node_id:
-            self.spec_replication.journal_replicated(source, actor_id)
-
     def successor(self) -> NodeId | None:
         """Return this node's successor, b"" if it is unconfirmed, or None if there is none."""
-        gcs = self._cluster.gcs
         if not self._cluster.lineage.replication.has_candidates:
             return None
-        return gcs.successor_registration.successor
+        return self._registration.successor
 
     def is_successor_registered(self) -> bool:
         """Return whether the successor is settled, or this node's lease has expired anyway."""
@@ -173,19 +156,19 @@ class ActorFailover:
 
         b"" means that no successor is confirmed yet, and the actor must wait for one.
         """
-        actor, gcs = self._node.actor_manager.actors.get(actor_id), self._cluster.gcs
+        actor = self._node.actor_manager.actors.get(actor_id)
         if actor is None or not actor.outlives_owner_node:
             return None
         is_local = actor.ends_with_driver_on(self._node.node_id)
-        return None if is_local else gcs.successor_registration.successor
+        return None if is_local else self._registration.successor
 
     def replica_node(self) -> NodeId | None:
         """Return the node that should replicate the objects of this node's actors, or None."""
-        leaving, gcs = self._cluster.draining.others, self._cluster.gcs
+        leaving = self._cluster.draining.others
         others = [each.node for each in self._members.nodes if each.node not in leaving]
         if self._node.role is not Role.NODE or not others:
             return None  # The actors of a remote driver end with it.
-        successor = gcs.successor_registration.successor
+        successor = self._registration.successor
         return successor if successor in others else min(others)
 
     def _send(self) -> None:
@@ -226,7 +209,6 @@ class ActorFailover:
         cause = f"its owner node {owner_node.hex()} is dead"
         replicas = self.spec_replication.pop_replicas(owner_node)
         actors = [each.actor for each in replicas]
-        gcs = self._cluster.gcs
         for actor in actors:
             if self._has_job_ended(actor.ends_with):
                 actor.worker = None  # The actor ends with its driver.
@@ -241,9 +223,9 @@ class ActorFailover:
                 node.processes.jobs.setdefault(job, details)
                 if has_job_ended and actor.spec.detached and job not in self._jobs:
                     self._jobs.add(job)
-                    gcs.tables.put_job_details(bytes.fromhex(job), details)
+                    self._tables.put_job_details(bytes.fromhex(job), details)
             node.local_tables.actor_created(actor.actor, actor.class_id, job, actor.spec)
-            gcs.tables.take_over_actor(actor)
+            self._tables.take_over_actor(actor)
             node.objects.actor_taken_over(actor.actor)
             if actor.journal_node == owner_node or actor.has_replica:
                 objects = self._cluster.journals.objects_of(actor.actor)
@@ -269,7 +251,7 @@ class ActorFailover:
     def _free_names(self) -> None:
         _own, *inherited = self._membership.nodes_represented_by(self._node.node_id)
         for owner_node in inherited:
-            self._node.loop.spawn(self._cluster.gcs.tables.end_unknown_actors(owner_node))
+            self._node.loop.spawn(self._tables.end_unknown_actors(owner_node))
 
     def _end_orphans(self) -> None:
         """Kill the actors that were taken over and whose driver is gone.
@@ -310,10 +292,9 @@ class ActorFailover:
             for replica in self.spec_replication.pop_replicas(owner_node):
                 if replica.actor.journal_node == owner_node:
                     self._node.revival.remove_journal(replica.actor.actor)
-        gcs = self._cluster.gcs
         if self._jobs:
             actors = self._node.actor_manager.actors.values()
             unused_jobs = self._jobs - {actor.spec.env_vars[JOB_VARIABLE] for actor in actors}
             self._jobs -= unused_jobs
             for job in unused_jobs:
-                gcs.tables.delete_job_details(bytes.fromhex(job))
+                self._tables.delete_job_details(bytes.fromhex(job))

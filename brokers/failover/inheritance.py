@@ -53,7 +53,7 @@ class Inheritance:
         released = [*filter(transfer.is_settled, unused)][:_RELEASES_MAX]
         kept = sorted({*dead_nodes} - {*released})
         incarnation = cluster.membership.incarnation
-        await cluster.gcs.tables.request(
+        await cluster.gcs_tables.request(
             commands.Inheritance(node.node_id, incarnation, kept, released)
         )
         self._kept_count = len(dead_nodes) - len(unused)

@@ -1,7 +1,7 @@
 """The index of the function table, and the commands with which a collector deletes entries.
 
 The table has functions, classes, source texts and archives, of up to 100 MiB each. The index has a
-small row for each of them, so that a collector (brokers/code/collector.py) never reads the code.
+small row for each of them, so that a collector (handlers/code_collector.py) never reads the code.
 
 Every upload, also that of an entry that exists, gives the entry a new stamp. A deletion names the
 stamp that the collector has seen, so it spares an entry that a process has uploaded again.

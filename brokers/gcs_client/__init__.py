@@ -5,8 +5,6 @@ it through the leader's node. A standalone node uses local tables instead. The m
 command is defined in brokers/gcs/.
 
 Files (P = pure state machine, S = does I/O):
-    gcs_service.py          S  finds the GCS leader and opens the node's session with it
-    local_replica.py        S  starts a GCS process on a node that is to have a replica
     bootstrap.py            P  decides when the initial voters create their cluster
     session.py              P  a client session: requests, retransmission and heartbeats
     leader_tracker.py       P  tracks the current GCS leader and the voters

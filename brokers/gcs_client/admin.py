@@ -7,17 +7,16 @@ does not check whether a change is safe: the leader refuses one that would lose 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
+from typing import Any
 
 from zray.errors import GcsError, RemoteProtocolError
 from zray.protocol.ids import NodeId
 
 from ..gcs import commands as gcs_commands
 from ..gcs.commands import Command, VoterStatus
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
-
+from ..peers.membership import Membership
+from .session import GcsSession
 
 _CHANGES: dict[str, Callable[[bytes], Command]] = {
     "remove": gcs_commands.VoterRemove,
@@ -28,11 +27,14 @@ OPERATOR_TIMEOUT_S = 8.0
 zray/launch/admin_client.py considers this node dead."""
 
 
+@dataclass(eq=False)
 class VoterAdmin:
     """Runs the operator's commands on one node."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    _membership: Membership
+    _session: GcsSession
+    request_replica: Callable[[NodeId, bool], None]
+    """Asks a node to start or to stop keeping a replica of the GCS."""
 
     async def execute(self, op: str, node: NodeId | None) -> list[dict[str, Any]]:
         """Change the membership of one node's GCS process, and return the list of members.
@@ -44,22 +46,22 @@ class VoterAdmin:
         Raises:
             RemoteProtocolError: the operation is unknown or lacks its node.
         """
-        living, service = self._cluster.membership.living, self._cluster.gcs_service
+        living = self._membership.living
         if op == "add" and node is not None:
             if node not in living:
                 raise GcsError(f"node {node.hex()} is not there")
-            service.request_replica(node, True)
+            self.request_replica(node, True)
         elif op in _CHANGES and node is not None:
             await self._request(_CHANGES[op](await self._voter_id(node)))
             if op == "remove" and node in living:
-                service.request_replica(node, False)
+                self.request_replica(node, False)
         elif op != "list":
             raise RemoteProtocolError(f"invalid voter operation {op!r}")
         return [_row(each) for each in await self._request(gcs_commands.Voters())]
 
     async def _voter_id(self, node: NodeId) -> bytes:
         members = map(VoterStatus._make, await self._request(gcs_commands.Voters()))
-        row = self._cluster.membership.living.get(node)
+        row = self._membership.living.get(node)
         for member in members:
             if member.voter_id == node or (row is not None and member.address == row.address):
                 return member.voter_id
@@ -71,7 +73,7 @@ class VoterAdmin:
         return await self._request(gcs_commands.Backup(cursor))
 
     async def _request(self, command: Command) -> Any:
-        return await self._cluster.gcs.session.call(command, timeout_s=OPERATOR_TIMEOUT_S)
+        return await self._session.call(command, timeout_s=OPERATOR_TIMEOUT_S)
 
 
 def _row(voter: list[Any]) -> dict[str, Any]:

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
 
 from zray import errors
 from zray.net.peer_router import Payload, Sender
@@ -24,16 +26,14 @@ from ..gcs import commands as gcs_commands
 from ..gcs.fencing_time import fencing_s
 from ..gcs.records import NodeRecord
 from ..gcs.wire import is_soft
+from ..peers.acl_sync import KeyListSharing
+from ..peers.members import LocalNode
 from ..peers.membership import NodeRow
 from ..storage.store import Change
 from .frames import FRAGMENT_BYTES, Reassembler, split_frame
-from .session import GcsSession
-from .successor import SuccessorRegistration
-from .tables import GcsTables
+from .leader_tracker import LeaderTracker
+from .session import Done, GcsSession
 from .watches import RangeUpdate
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
 
 _log = logging.getLogger(__name__)
 
@@ -46,14 +46,31 @@ _REDIAL_S = 1.5
 other voters in turn. The backoff of TCP and libzmq could otherwise outlast the lease."""
 
 
+@dataclass(eq=False)
 class GcsConnection:
-    """The session with the GCS, its route, and the consumers of its updates."""
+    """The session with the GCS, its route, and its view of the node table."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        node, loop = cluster.node.node_id, cluster.node.loop
-        self._cluster, self._node, self._loop = cluster, node, loop
-        self._members, self._membership = cluster.members, cluster.membership
-        self.leader_tracker = cluster.gcs_service.leader_tracker
+    _local: LocalNode
+    _key_list_sharing: KeyListSharing
+    leader_tracker: LeaderTracker
+    random_bytes: Callable[[int], bytes]
+    redial: Callable[[str], None]
+    """Closes any pending link to an address, and dials it."""
+    request_join: Callable[[Done], None]
+    """Sends JOIN, and calls back with the incarnation or an error."""
+    on_joined: Callable[[int], None]
+    """Gets the incarnation after each join."""
+    perform_membership: Callable[[], None]
+    """Carries out the pending commands of the membership."""
+    on_tick: Callable[[], None]
+    """May queue requests, which the periodic work then sends."""
+
+    def __post_init__(self) -> None:
+        self._loop = self._local.loop
+        self._members = self._local.members
+        self._membership = self._local.membership
+        self.send_local: Callable[[bytes], bool] | None = None
+        """Sends a frame to this node's own GCS process, once it runs one."""
         self.head: NodeId = b""
         """The node of the current or last known leader, or b"" if this node has not met it."""
         self.is_located = False
@@ -64,27 +81,20 @@ class GcsConnection:
         """The unsent fragments of a frame that is too large for one message."""
         self._large_bytes = 0
         self._large_link = b""
-        self._tick_at = loop.now
-        self._dial_at = loop.now
+        self._tick_at = self._loop.now
+        self._dial_at = self._loop.now
         self._awaited_address = ""
         """The address that this node was waiting for at the last attempt."""
         self.session = GcsSession(
             send=self._send_frame,
-            new_id=lambda: cluster.node.random_bytes(16),
-            now=loop.now,
-            client=f"node {node.hex()}",
+            new_id=lambda: self.random_bytes(16),
+            now=self._loop.now,
+            client=f"node {self._local.node_id.hex()}",
             on_lost=self._on_session_lost,
         )
-        self.successor_registration = SuccessorRegistration(
-            node,
-            self.session.request,
-            lineage_replica=lambda: cluster.lineage.replication.first_backup,
-            on_changed=cluster.actor_failover.on_successor_changed,
-        )
-        self.tables = GcsTables(cluster, self.session)
         self.session.watch("nodes", b"", self._on_nodes_changed)
         self.session.hold_until_joined()
-        cluster.members.on_any_peer(peer_messages.GcsReply, self.on_fragment)
+        self._members.on_any_peer(peer_messages.GcsReply, self.on_fragment)
 
     @property
     def has_local_leader(self) -> bool:
@@ -103,8 +113,8 @@ class GcsConnection:
     def _send_frame(self, frame: bytes) -> bool:
         """Send a frame to the leader. Return False if there is no link, or the link is full."""
         members, leader = self._members, self.leader_tracker.leader
-        if self._cluster.gcs_proxy is not None and leader in ("", self.leader_tracker.own):
-            return self._cluster.gcs_proxy.send(frame)
+        if self.send_local is not None and leader in ("", self.leader_tracker.own):
+            return self.send_local(frame)
         member = members.get(self.head)
         # The head need not have answered yet: the handshake precedes this frame on the stream.
         link = leader.encode() if member is None else member.link
@@ -155,7 +165,7 @@ class GcsConnection:
             self.session.on_frame(frame, self._loop.now)
         except errors.RemoteProtocolError as error:
             _log.warning(f"the GCS has sent a malformed message: {error}")
-        self._cluster.perform_membership()
+        self.perform_membership()
 
     def on_leader_changed(self) -> None:
         """Retransmit the unanswered requests after the leader has changed or become unknown."""
@@ -176,7 +186,7 @@ class GcsConnection:
         """Resolve the leader's address to a node id."""
         leader = self.leader_tracker.leader
         if self.leader_tracker.is_leader_local:
-            self.head = self._node
+            self.head = self._local.node_id
             return
         linked = [each.node for each in self._members.values() if each.address == leader]
         known = [row.node for row in self._membership.living.values() if row.address == leader]
@@ -184,7 +194,7 @@ class GcsConnection:
 
     def _connect_to_head(self, now: float) -> None:
         """Make sure that there is a link to the head, or to a voter that knows the new leader."""
-        if self.head and (self.head == self._node or self.head in self._members):
+        if self.head and (self.head == self._local.node_id or self.head in self._members):
             self._dial_at = now
         elif now >= self._dial_at:
             self._dial_at = now + _REDIAL_S
@@ -197,14 +207,13 @@ class GcsConnection:
                 self._awaited_address = address
             elif address:
                 self._awaited_address = address
-                self._cluster.stop_dialling(address)
-                self._cluster.ensure_dialling(address)
+                self.redial(address)
                 self.session.on_rerouted()  # The retransmissions follow the handshake.
 
     # -- joining ---------------------------------------------------------------------------------
 
     def _join(self) -> None:
-        self._cluster.gcs_service.request_join(self.session, self._on_join_reply)
+        self.request_join(self._on_join_reply)
 
     def _on_join_reply(self, incarnation: Any, error: Exception | None) -> None:
         if error is None:
@@ -212,9 +221,7 @@ class GcsConnection:
             self._membership.joined(incarnation)
             # The lease had no expiry so far, and the first actor may start now.
             self._update_lease()
-            self._cluster.gcs_service.joined(incarnation)
-            self.successor_registration.on_joined(incarnation)
-            self.tables.on_joined(self._loop.now)
+            self.on_joined(incarnation)
         elif not isinstance(error, (errors.GcsFencedError, errors.GcsSessionLostError)):
             _log.warning(f"the GCS does not take this node in: {error}")
 
@@ -248,11 +255,11 @@ class GcsConnection:
             return None
         record = NodeRecord.unpack(change.value)
         address = record.addresses.get("links", "")
-        self._cluster.key_list_sharing.record_key(address, record.addresses.get("key", "").encode())
+        self._key_list_sharing.record_key(address, record.addresses.get("key", "").encode())
         alive = record.state == "alive"
         successor = b"" if alive else record.successor
         role = Role(record.role)
-        if alive and record.node_id == self._node:
+        if alive and record.node_id == self._local.node_id:
             self.session.lease_s = fencing_s(record.lease_s)
         return NodeRow(
             record.node_id,
@@ -280,11 +287,11 @@ class GcsConnection:
             self._send_fragments()
         if now >= self._tick_at:
             self._connect_to_head(now)
-            self.successor_registration.tick()
+            self.on_tick()
             self.session.tick(now)
             self._tick_at = min(now + _TICK_S, self.session.next_heartbeat_at)
             self._update_lease()
-        self._cluster.perform_membership()
+        self.perform_membership()
 
     def _update_lease(self) -> None:
         is_sole_voter = self.leader_tracker.voters == [self.leader_tracker.own]
@@ -298,6 +305,6 @@ class GcsConnection:
     def close(self) -> None:
         """Tell the GCS that this node is shutting down cleanly."""
         if self.is_joined and not self._membership.must_end:
-            leave = gcs_commands.Leave(self._node, self.session.incarnation)
+            leave = gcs_commands.Leave(self._local.node_id, self.session.incarnation)
             self.session.request(leave, lambda _result, _error: None)
             self.session.flush()

@@ -9,18 +9,19 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Container
+from dataclasses import dataclass
 
 from zray import errors
 from zray.protocol import knobs, peer_messages
 from zray.protocol.code_ids import code_hash
 from zray.protocol.ids import NodeId, node_of
 
-from ..processes.loop import SWEEP_S
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
+from ..lineage.local_tables import LocalTables
+from ..peers.members import LocalNode
+from ..processes.registry import Process, Processes
+from ..processes.sender import ProcessSender
+from .tables import GcsTables
 
 _log = logging.getLogger(__name__)
 
@@ -37,27 +38,35 @@ _TRIES_MAX = knobs.raises(5)
 with ClusterError."""
 
 
+@dataclass(eq=False)
 class RemoteFunctions:
     """Exchanges function code with other nodes."""
 
-    def __init__(self, cluster: Cluster, on_code: Callable[[bytes, bytes], None]) -> None:
-        self._cluster, self._node, self._members = cluster, cluster.node, cluster.members
-        self._loop, self._processes = cluster.node.loop, cluster.node.processes
-        self._on_code = on_code
-        """Stores a function's code, and replies to the workers that wait for it."""
+    _local: LocalNode
+    _processes: Processes
+    _sender: ProcessSender
+    _local_tables: LocalTables
+    _gcs_tables: GcsTables
+    _on_code: Callable[[bytes, bytes], None]
+    """Stores a function's code, and replies to the workers that wait for it."""
+    ended_jobs: Container[str]
+    """The scheduler's set of the jobs that have ended."""
+    job_of: Callable[[Process], str]
+
+    def __post_init__(self) -> None:
+        self._loop = self._local.loop
         self._incoming_requests: dict[bytes, dict[tuple[NodeId, str], float]] = {}
         """The requests of other nodes: by function, the time of each (node, job) request."""
         self._outgoing_requests: dict[tuple[bytes, str], float] = {}
         """This node's requests: the time at which the owner node was asked, by (function, job)."""
         self._tries: Counter[tuple[bytes, str]] = Counter()
         """The number of attempts in which neither the owner node nor the GCS had the code."""
-        cluster.members.on(peer_messages.CodeRequest, self.handle_code_request)
-        cluster.members.on(peer_messages.Code, self.handle_code)
-        cluster.node.loop.call_every(SWEEP_S, self.tick)
+        self._local.members.on(peer_messages.CodeRequest, self.handle_code_request)
+        self._local.members.on(peer_messages.Code, self.handle_code)
 
     def is_remote_job(self, job: str) -> bool:
         """Return whether another node owns a job."""
-        return bool(job) and node_of(bytes.fromhex(job)) != self._node.node_id
+        return bool(job) and node_of(bytes.fromhex(job)) != self._local.node_id
 
     # -- code for and from local processes -------------------------------------------------------
 
@@ -81,7 +90,7 @@ class RemoteFunctions:
         """Send code that a local worker has defined to the job's owner node, which serves it."""
         if self.is_remote_job(job):
             owner_node = node_of(bytes.fromhex(job))
-            self._members.send(owner_node, peer_messages.Code(function, code, None))
+            self._local.members.send(owner_node, peer_messages.Code(function, code, None))
 
     def on_code_available(self, function: bytes, code: bytes) -> None:
         """Send newly available code to the nodes that have requested it."""
@@ -91,7 +100,7 @@ class RemoteFunctions:
                 del self._outgoing_requests[key]
                 self._tries.pop(key, None)
         for peer, job in sorted(self._incoming_requests.pop(function, ())):
-            self._members.send(peer, peer_messages.Code(function, code, jobs.get(job)))
+            self._local.members.send(peer, peer_messages.Code(function, code, jobs.get(job)))
 
     def tick(self) -> None:
         """Expire requests, and fall back to the GCS."""
@@ -111,7 +120,7 @@ class RemoteFunctions:
     def handle_code_request(self, peer: NodeId, message: peer_messages.CodeRequest) -> None:
         """Handle CODE_REQUEST: a worker on another node needs this function."""
         function = message.function
-        code = self._node.local_tables.code_of(function)
+        code = self._local_tables.code_of(function)
         # Keep the request: code that a remote task has defined may still be in transit.
         self._incoming_requests.setdefault(function, {})[peer, message.job] = self._loop.now
         if code is not None:
@@ -136,9 +145,9 @@ class RemoteFunctions:
 
     def _request_from_owner(self, function: bytes, job: str) -> bool:
         owner_node = node_of(bytes.fromhex(job))
-        if owner_node not in self._members:
+        if owner_node not in self._local.members:
             return False
-        self._members.send(owner_node, peer_messages.CodeRequest(function, job))
+        self._local.members.send(owner_node, peer_messages.CodeRequest(function, job))
         return True
 
     async def _request_from_gcs(self, function: bytes, job: str) -> None:
@@ -146,7 +155,7 @@ class RemoteFunctions:
         self._outgoing_requests[function, job] = float("inf")
         code = details = error = None
         try:
-            code, details = await self._cluster.gcs.tables.get_function(function, job)
+            code, details = await self._gcs_tables.get_function(function, job)
         except errors.ZrayError as failure:
             error = failure
         if self._outgoing_requests.pop((function, job), None) is None:
@@ -164,14 +173,15 @@ class RemoteFunctions:
         owner_node = node_of(bytes.fromhex(job))
         self._tries[function, job] += 1
         has_tries = self._tries[function, job] < _TRIES_MAX
-        has_ended = job in self._node.scheduler.ended_jobs
-        if owner_node == self._node.node_id:
+        has_ended = job in self.ended_jobs
+        if owner_node == self._local.node_id:
             # A local process may be about to upload the code, and an absent GCS may have it.
             may_arrive = self._tries[function, job] * _OWNER_TIMEOUT_S < UPLOAD_WAIT_S
             retries = has_tries or (not has_ended and (may_arrive or error is not None))
         else:
             has_ended = has_ended or not (
-                owner_node in self._members or self._cluster.membership.is_partitioned(owner_node)
+                owner_node in self._local.members
+                or self._local.membership.is_partitioned(owner_node)
             )
             retries = has_tries and not has_ended
         if retries:
@@ -192,8 +202,8 @@ class RemoteFunctions:
         _log.warning(failure)
         waiting = self._processes.waiting_for_function.pop(function, [])
         for process in waiting:
-            if self._node.job_of(process) == job:
-                self._node.sender.reply(process, None, failure)
-        others = [process for process in waiting if self._node.job_of(process) != job]
+            if self.job_of(process) == job:
+                self._sender.reply(process, None, failure)
+        others = [process for process in waiting if self.job_of(process) != job]
         if others:
             self._processes.waiting_for_function[function] = others

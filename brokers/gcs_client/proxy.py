@@ -15,7 +15,8 @@ dead. It may still reach the GCS, which tells it that it is fenced.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -48,7 +49,9 @@ if TYPE_CHECKING:
     from zray.net.peer_router import Sender
     from zray.net.tcp_probe import Prober
 
-    from ..cluster import Cluster
+    from ..peers.acl_sync import KeyListSharing
+    from ..peers.members import LocalNode
+    from .connection import GcsConnection
     from .process import GcsProcess
 
 _BATCH_FRAMES = knobs.waits(1000, tiny=2)
@@ -91,35 +94,32 @@ class _Unacked:
         return self.frames >= WINDOW_FRAMES // 4 or self.nbytes >= WINDOW_BYTES // 4
 
 
+@dataclass(eq=False)
 class GcsProxy:
-    """This node's GCS process and the proxy in front of it.
+    """This node's GCS process and the proxy in front of it."""
 
-    Args:
-        process: the supervisor of the GCS process.
-        peer: the connection to the GCS process.
-        prober: checks whether a node whose link has closed is dead.
-        links: the links for Raft messages (raft_transport.py).
-    """
+    _local: LocalNode
+    _key_list_sharing: KeyListSharing
+    _connection: GcsConnection
+    process: GcsProcess
+    """The supervisor of the GCS process."""
+    _peer: GcsPeer
+    """The connection to the GCS process."""
+    _prober: Prober
+    """Checks whether a node whose link has closed is dead."""
+    _raft_links: PeerDealers
+    on_leader: Callable[[int, str, list[str]], None]
+    """Gets the term, the leader and the voters that the process reports."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        process: GcsProcess,
-        peer: GcsPeer,
-        prober: Prober,
-        links: PeerDealers,
-    ) -> None:
-        self._cluster, self._members = cluster, cluster.members
-        self._loop = loop = cluster.node.loop
-        self._leader_tracker = leader_tracker = cluster.gcs_service.leader_tracker
-        self.process = process
-        self._peer = peer
-        self._prober = prober
+    def __post_init__(self) -> None:
+        self._members = self._local.members
+        self._loop = loop = self._local.loop
+        self._leader_tracker = self._connection.leader_tracker
         self.raft_transport = RaftTransport(
-            leader_tracker.own,
-            links,
+            self._leader_tracker.own,
+            self._raft_links,
             loop,
-            expected_at=cluster.key_list_sharing.expected_at,
+            expected_at=self._key_list_sharing.expected_at,
             deliver=self._deliver_raft_message,
         )
         self._is_leader = False
@@ -205,7 +205,7 @@ class GcsProxy:
             return
         frame = self._incoming.setdefault(peer, Reassembler()).add(offset, nbytes, fragment)
         if frame is not None:
-            is_authority = client.role is Role.NODE and self._cluster.key_list_sharing.is_authority(
+            is_authority = client.role is Role.NODE and self._key_list_sharing.is_authority(
                 sender.key
             )
             self.send(peer, AUTHORITY if is_authority else client.role.value.encode(), frame)
@@ -317,7 +317,7 @@ class GcsProxy:
         if has_sent:
             self._unanswered_bytes = 0
             if self._peer.is_mid_message:
-                self._cluster.gcs.session.on_progress(now)
+                self._connection.session.on_progress(now)
 
     def _subscribe_to_leader(self) -> None:
         now = self._loop.now
@@ -327,7 +327,7 @@ class GcsProxy:
 
     def _dispatch(self, frames: list[bytes]) -> None:
         if len(frames) == 1:
-            self._cluster.gcs.on_frame(frames[0])
+            self._connection.on_frame(frames[0])
         elif frames[0]:
             self._forward_reply(*frames)
         else:
@@ -352,7 +352,7 @@ class GcsProxy:
             )
         self.slow_sync_s = slow_sync_s
         was_leader, self._is_leader = self._is_leader, leader == self._leader_tracker.own
-        self._cluster.gcs_service.on_local_leader(term, leader, voters)
+        self.on_leader(term, leader, voters)
         if not self._is_leader or was_leader:
             return
         for peer in self._recent_deaths():

@@ -8,17 +8,18 @@ the actor's owner node does.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol
+from dataclasses import dataclass
+from typing import Any, Protocol
 
 from zray.protocol.ids import ActorId, ProcessId
 from zray.protocol.messages import TOPICS_NAMESPACE, SubscriptionChanges
 from zray.protocol.specs import ActorSpec, encode_handle
 
+from ..actor_manager.manager import ActorManager
+from ..actor_manager.termination import ActorTerminations
+from ..lineage.local_tables import LocalTables
+from ..processes.loop import Loop
 from .topic_index import TopicIndex
-
-if TYPE_CHECKING:
-    from ..node import Node
-
 
 _RETRY_S = 0.005
 
@@ -93,25 +94,16 @@ class SharedTables(Protocol):
         ...
 
 
-async def find_owned_actor(
-    node: Node, name: str, namespace: str, add_ref: AddRef
-) -> FoundActor | None:
-    """Look up a name among a node's own actors, and wait for a termination in progress."""
-    manager = node.actor_manager
-    while (actor := node.local_tables.actor_named(name, namespace)) is not None:
-        if actor not in manager.actors and not manager.is_ending(actor):
-            break  # The actor is still being registered, or this node has forgotten it.
-        if await node.actor_terminations.settled(actor, node.loop.now):
-            add_ref(actor)
-            return actor, encode_handle(manager.actors[actor].spec)
-    return None
-
-
+@dataclass(eq=False)
 class StandaloneTables:
     """The shared tables of a node that is not in a cluster."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    _loop: Loop
+    _local_tables: LocalTables
+    _manager: ActorManager
+    _terminations: ActorTerminations
+
+    def __post_init__(self) -> None:
         self._topics = TopicIndex()
         self._has_topics = False
         """Whether that index equals the table. The first read loads it."""
@@ -119,11 +111,10 @@ class StandaloneTables:
     async def register_actor(
         self, actor: ActorId, class_id: bytes, job: str, spec: ActorSpec
     ) -> bool:
-        node = self._node
-        while holder := node.local_tables.actor_created(actor, class_id, job, spec):
-            if await node.actor_terminations.settled(holder, node.loop.now):
+        while holder := self._local_tables.actor_created(actor, class_id, job, spec):
+            if await self._terminations.settled(holder, self._loop.now):
                 return False
-            await node.loop.sleep(_RETRY_S)  # The holder may still be claiming its journal.
+            await self._loop.sleep(_RETRY_S)  # The holder may still be claiming its journal.
         return True
 
     def actor_changed(
@@ -136,19 +127,27 @@ class StandaloneTables:
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
         """Report the name as free, because the local tables have already released it."""
-        self._node.actor_terminations.death_recorded(actor)
+        self._terminations.death_recorded(actor)
 
     def free_name(self, actor: ActorId) -> None:
         """Do nothing: a standalone node never keeps a dead actor's name."""
 
     async def find_actor(self, name: str, namespace: str, add_ref: AddRef) -> FoundActor | None:
-        return await find_owned_actor(self._node, name, namespace, add_ref)
+        """Look up a name among this node's own actors, and wait for a termination in progress."""
+        manager = self._manager
+        while (actor := self._local_tables.actor_named(name, namespace)) is not None:
+            if actor not in manager.actors and not manager.is_ending(actor):
+                break  # The actor is still being registered, or this node has forgotten it.
+            if await self._terminations.settled(actor, self._loop.now):
+                add_ref(actor)
+                return actor, encode_handle(manager.actors[actor].spec)
+        return None
 
     async def actor_names(self, namespace: str | None) -> list[list[str]]:
-        return self._node.local_tables.actor_names(namespace)
+        return self._local_tables.actor_names(namespace)
 
     async def kv(self, op: str, arguments: list[Any]) -> Any:
-        kv = self._node.local_tables.kv
+        kv = self._local_tables.kv
         is_change = op in ("put", "delete") and arguments[:1] == [TOPICS_NAMESPACE]
         if not (is_change and self._has_topics):
             return kv(op, arguments)
@@ -160,7 +159,7 @@ class StandaloneTables:
 
     async def read_subscriptions(self, topic: bytes, after: int) -> SubscriptionChanges:
         if not self._has_topics:
-            kv = self._node.local_tables.kv
+            kv = self._local_tables.kv
             self._topics.clear()
             for key in kv("keys", [TOPICS_NAMESPACE, b""]):
                 self._topics.apply(key, kv("get", [TOPICS_NAMESPACE, key]))

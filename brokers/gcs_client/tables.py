@@ -14,8 +14,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -27,20 +29,21 @@ from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec, encode_handle
 
+from ..actor_manager.manager import Actor, ActorManager
+from ..actor_manager.remote_actors import RemoteActors
+from ..actor_manager.termination import ActorTerminations
 from ..gcs import commands as gcs_commands
 from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_key
 from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.permissions import may_issue
 from ..gcs.records import ActorRecord, new_job
-from ..lineage.local_tables import STATES
+from ..lineage.local_tables import STATES, LocalTables
+from ..peers.members import LocalNode
 from ..processes.futures import Future
 from ..processes.jobs import JOB_VARIABLE
+from ..processes.registry import Processes
 from .session import REQUEST_TIMEOUT_S, GcsSession
-from .shared_tables import AddRef, FoundActor, find_owned_actor
-
-if TYPE_CHECKING:
-    from ..actor_manager.manager import Actor
-    from ..cluster import Cluster
+from .shared_tables import AddRef, FoundActor, StandaloneTables
 
 _log = logging.getLogger(__name__)
 
@@ -49,11 +52,25 @@ _RETRY_S = 0.1
 """The delay before retrying a name that a dead actor is about to free."""
 
 
+@dataclass(eq=False)
 class GcsTables:
     """The tables that all nodes of a cluster share."""
 
-    def __init__(self, cluster: Cluster, session: GcsSession) -> None:
-        self._cluster, self._node, self._session = cluster, cluster.node, session
+    _local: LocalNode
+    _processes: Processes
+    _local_tables: LocalTables
+    _manager: ActorManager
+    _terminations: ActorTerminations
+    _remote_actors: RemoteActors
+    _session: GcsSession
+    after_replication: Callable[[Callable[[], None]], None]
+    """Calls back once no successor can have missed the changes of actors."""
+
+    def __post_init__(self) -> None:
+        self._loop = self._local.loop
+        self._owned = StandaloneTables(
+            self._loop, self._local_tables, self._manager, self._terminations
+        )
         self._registering: dict[ActorId, list[Future[None]]] = {}
         """The actors that are being registered, each with the requests that wait for it."""
         self._registered: dict[ActorId, dict[str, Any]] = {}
@@ -64,9 +81,9 @@ class GcsTables:
         """The number of failed updates that no caller was waiting for."""
 
     def request(self, command: Command, *, timeout_s: float = REQUEST_TIMEOUT_S) -> Future[Any]:
-        if not may_issue(self._node.role, command):
+        if not may_issue(self._local.role, command):
             raise errors.SecurityError(
-                f"a {self._node.role} may not ask for {name_of(type(command))}"
+                f"a {self._local.role} may not ask for {name_of(type(command))}"
             )
         return self._session.call(command, timeout_s=timeout_s)
 
@@ -92,9 +109,9 @@ class GcsTables:
             except errors.ZrayError as error:
                 self._update_failed(error)
             if frees:
-                self._node.actor_terminations.death_recorded(frees)
+                self._terminations.death_recorded(frees)
 
-        self._node.loop.spawn(update())
+        self._loop.spawn(update())
         # Updates are issued at the end of an event loop iteration, after the session's flush.
         self._session.flush()
 
@@ -110,7 +127,7 @@ class GcsTables:
     async def register_actor(
         self, actor: ActorId, class_id: bytes, job: str, spec: ActorSpec
     ) -> bool:
-        node, record = self._node, self._record(actor, class_id, job, spec)
+        record = self._record(actor, class_id, job, spec)
         self._registering[actor] = []
         try:
             if not await self._claim_name(record):
@@ -122,13 +139,13 @@ class GcsTables:
             raise
         finally:
             # The timer lets the caller create the actor before the waiting requests look for it.
-            node.loop.call_at(node.loop.now, partial(self._end_registration, actor))
+            self._loop.call_at(self._loop.now, partial(self._end_registration, actor))
         self._registered[actor] = record
-        return node.local_tables.actor_created(actor, class_id, job, spec) is None
+        return self._local_tables.actor_created(actor, class_id, job, spec) is None
 
     async def _claim_name(self, record: dict[str, Any]) -> bool:
         """Register a record, and retry while a dead actor has its name."""
-        loop, remote = self._node.loop, self._cluster.remote_actors
+        loop, remote = self._loop, self._remote_actors
         deadline = loop.now + REQUEST_TIMEOUT_S
         while (holder := await self.request(gcs_commands.ActorRegister(record))) is not None:
             if loop.now >= deadline:
@@ -156,7 +173,7 @@ class GcsTables:
             "name": spec.name,
             "namespace": spec.namespace,
             "class_name": spec.class_name,
-            "node_id": self._node.node_id,
+            "node_id": self._local.node_id,
             "restarts_left": spec.max_restarts,
             "detached": spec.detached,
             "outlives_home": spec.is_lasting,
@@ -170,8 +187,8 @@ class GcsTables:
             self._registered[actor.actor] = self._record(
                 actor.actor, actor.class_id, job, actor.spec
             )
-            self._node.loop.spawn(self._end_if_dead(actor.actor))
-            self._update(gcs_commands.ActorUpdate(actor.actor, {"node_id": self._node.node_id}))
+            self._loop.spawn(self._end_if_dead(actor.actor))
+            self._update(gcs_commands.ActorUpdate(actor.actor, {"node_id": self._local.node_id}))
 
     async def _end_if_dead(self, actor: ActorId) -> None:
         """End an actor that this node has taken over only because it has missed FORGET_ACTOR."""
@@ -182,11 +199,11 @@ class GcsTables:
             return
         if packed is not None and ActorRecord.field_of(packed, "state") == "dead":
             cause = "it had ended, or had no restart left, when its owner node died"
-            self._node.actor_manager.kill(actor, cause, no_restart=True, lost=True)
+            self._manager.kill(actor, cause, no_restart=True, lost=True)
 
     async def end_unknown_actors(self, owner_node: NodeId) -> None:
         """End the actors of a dead owner node that this node does not know, to free their names."""
-        prefix, known = owner_node[:NODE_PREFIX_BYTES], self._node.actor_manager.actors
+        prefix, known = owner_node[:NODE_PREFIX_BYTES], self._manager.actors
         cursor, has_more = b"", True
         while has_more:
             try:
@@ -228,11 +245,11 @@ class GcsTables:
         """Free the name of a dead actor that this node owned, or keep it until free_name()."""
         record = self._registered.pop(actor, None)
         if record is None:
-            if actor in self._node.actor_manager.unrecorded_deaths:
-                recorded = partial(self._node.actor_terminations.death_recorded, actor)
-                self._cluster.actor_failover.after_replication(recorded)
+            if actor in self._manager.unrecorded_deaths:
+                recorded = partial(self._terminations.death_recorded, actor)
+                self.after_replication(recorded)
             else:
-                self._node.actor_terminations.actor_changed(actor)
+                self._terminations.actor_changed(actor)
         elif keeps_name:
             self._update(gcs_commands.ActorEnd(actor, keeps_name))
             self._reserved_names[actor] = (record["namespace"], record["name"])
@@ -245,16 +262,15 @@ class GcsTables:
             self._update(gcs_commands.NameRelease(*name, actor), frees=actor)
 
     async def find_actor(self, name: str, namespace: str, add_ref: AddRef) -> FoundActor | None:
-        node, cluster = self._node, self._cluster
-        if found := await find_owned_actor(node, name, namespace, add_ref):
+        if found := await self._owned.find_actor(name, namespace, add_ref):
             return found
         actor = await self.request(gcs_commands.NameLookup(namespace, name))
         if actor is None:
             return None
-        if cluster.successors.owner_node_of(actor) == node.node_id:
+        if self._remote_actors.is_own(actor):
             # The actor is being registered, or has died and the GCS does not know yet.
             await self.wait_registered(actor)
-            return await find_owned_actor(node, name, namespace, add_ref)
+            return await self._owned.find_actor(name, namespace, add_ref)
         packed = await self.request(gcs_commands.ActorLookup(actor))
         if packed is None or (record := ActorRecord.unpack(packed)).state == "dead":
             return None
@@ -263,9 +279,9 @@ class GcsTables:
             # The reference precedes the query, so that an actor that is reported alive stays alive.
             # It needs a reachable owner node: an ADD_REF to a dead one would block other messages.
             add_ref(actor)
-            return await cluster.remote_actors.incarnations(owner_node, actor)
+            return await self._remote_actors.incarnations(owner_node, actor)
 
-        is_alive = await cluster.remote_actors.at_owner_node(actor, hold)
+        is_alive = await self._remote_actors.at_owner_node(actor, hold)
         return (actor, dict(record.options)) if is_alive else None
 
     async def actor_names(self, namespace: str | None) -> list[list[str]]:
@@ -287,7 +303,7 @@ class GcsTables:
 
     async def read_subscriptions(self, topic: bytes, after: int) -> SubscriptionChanges:
         replica = self._session.topic_replica
-        if replica.begin_read(self._node.loop.now):
+        if replica.begin_read(self._loop.now):
             return replica.index.changes(topic, after)
         # The GCS is ahead of the replica, so the reader's next changes may overlap with these rows.
         revision = replica.index.revision
@@ -305,7 +321,7 @@ class GcsTables:
     async def await_topic_replicas(self) -> None:
         passed: Future[None] = Future()
         self._session.topic_replica.request_barrier(
-            self._node.loop.now + REQUEST_TIMEOUT_S, passed.complete
+            self._loop.now + REQUEST_TIMEOUT_S, passed.complete
         )
         await passed
 
@@ -313,7 +329,7 @@ class GcsTables:
 
     def put_function(self, function: bytes, code: bytes) -> None:
         """Store code in the GCS, as a fallback for when this node does not respond."""
-        self._node.loop.spawn(self._put_function(code))
+        self._loop.spawn(self._put_function(code))
 
     async def _put_function(self, code: bytes) -> None:
         stored: Future[bool] = Future()
@@ -335,13 +351,13 @@ class GcsTables:
     def job_started(self, driver: ProcessId, pid: int, hello: dict[str, Any], now: float) -> None:
         """Register a job and its details with the GCS."""
         self._update(gcs_commands.JobStart(new_job(driver, pid, hello, now)))
-        if self._node.role is not Role.GATEWAY:  # No worker ever runs a gateway's code.
-            self.put_job_details(driver, self._node.processes.jobs[driver.hex()])
+        if self._local.role is not Role.GATEWAY:  # No worker ever runs a gateway's code.
+            self.put_job_details(driver, self._processes.jobs[driver.hex()])
 
     def job_ended(self, driver: ProcessId, state: str, now: float, code: int | None) -> None:
         """Record the end of a job in the GCS."""
         self._update(gcs_commands.JobFinish(driver, state, now, "", code))
-        if self._node.role is not Role.GATEWAY:
+        if self._local.role is not Role.GATEWAY:
             self.delete_job_details(driver)
 
     def put_job_details(self, driver: ProcessId, details: dict[str, Any]) -> None:
@@ -358,10 +374,10 @@ class GcsTables:
 
     def on_joined(self, now: float) -> None:
         """Send the jobs and named actors to the GCS after this node has joined or rejoined."""
-        for driver, process in self._node.processes.drivers.items():
+        for driver, process in self._processes.drivers.items():
             self.job_started(driver, process.pid, process.details, now)
         for actor in self._registered:
-            self._node.loop.spawn(self._register_again(actor))
+            self._loop.spawn(self._register_again(actor))
 
     async def _register_again(self, actor: ActorId) -> None:
         """Restore an actor's name in a GCS that has lost its tables, or else end the actor."""
@@ -374,8 +390,8 @@ class GcsTables:
             if holder is None:
                 return
             if holder == b"":
-                await self._node.loop.sleep(_RETRY_S)
+                await self._loop.sleep(_RETRY_S)
             elif self._registered.pop(actor, None) is not None:
                 cause = f"the GCS lost its tables, and gave the name to actor {holder.hex()}"
                 _log.warning(f"actor {actor.hex()} ends: {cause}")
-                self._node.actor_manager.kill(actor, cause, no_restart=True, lost=True)
+                self._manager.kill(actor, cause, no_restart=True, lost=True)

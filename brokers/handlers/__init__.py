@@ -15,4 +15,8 @@ Files (P = pure state machine, S = does I/O):
     handover.py          S  takes over the unanswered calls of exiting processes
     preloading.py        S  starts the templates of `preload`, and handles their reports
     fate_sharing.py      S  ends the work of a detached actor when that actor dies
+    placement_groups.py  S  serves the requests about placement groups, and ends their work
+    journaled_names.py   S  creations, lookups and deletions of names that have a journal
+    code_collector.py    S  deletes the code that nothing needs, by mark and sweep
+    code_holders.py      S  that cycle's mark phase: finds the code that a node still needs
 """

@@ -59,7 +59,7 @@ def _holds(node: Node, any_id: bytes) -> bool:
         return True
     if node.handovers.kept.has_calls_of(any_id):
         return True
-    replicas = node.cluster.actor_failover.spec_replication.replicas if node.cluster else {}
+    replicas = node.cluster.spec_replication.replicas if node.cluster else {}
     return any(any_id in each for each in replicas.values())
 
 

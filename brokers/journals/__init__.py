@@ -1,4 +1,4 @@
-"""A node's part in the journals of actors: replication, the catalog, revival and deletion.
+"""A node's part in the journals of actors: replication, the catalog, claims and deletion.
 
 zray/journal/ has the formats of the files, and actors/recovery/ writes them.
 
@@ -7,14 +7,12 @@ Files (P = pure state machine, S = does I/O):
     journal_copies.py       P  restores the second copy of a journal, and reports missing copies
     journal_repair.py       S  replaces a damaged journal with its other copy
     journal_gc.py           S  deletes the journals of dead actors
-    revival.py              S  revives named detached actors that no live node knows any more
     revival_policy.py       P  decides which copy of a journal is usable, and which is obsolete
     revival_texts.py        P  explains why an actor with a journal is not running
     in_sync_sets.py         P  holds replies back until the catalog lists the copies that have them
     journal_catalog.py      S  the records of those actors, in the GCS or on a standalone node
     journal_claims.py       S  starts a new actor on the journal of an earlier one
     stale_copies.py         S  detects the copies that come from an old disk snapshot
-    journaled_names.py      S  creations, lookups and deletions of names that have a journal
     backup_cut.py           P  makes a backup a consistent cut of all durable actors
     backup_marks.py         S  holds this node's output for a backup, and marks its journals
     disk_jobs.py            S  runs syncs and repairs outside the event loop

@@ -9,13 +9,12 @@ import contextlib
 import os
 import shutil
 import time
-from functools import partial
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from msgspec import Struct
 
 from zray import errors
-from zray.journal.durable_journal import is_from_this_boot
 from zray.journal.journal_files import JournalPart
 from zray.journal.journal_mark import JournalMark
 from zray.journal.journal_store import JournalStore
@@ -24,12 +23,9 @@ from zray.protocol import knobs
 from zray.protocol.ids import ActorId
 from zray.protocol.limits import QUERY_REPLY_S
 
+from ..processes.loop import Loop
 from .backup_cut import HeldNode, Holds
 from .disk_jobs import DiskJobs
-from .revival_policy import is_usable
-
-if TYPE_CHECKING:
-    from ..node import Node
 
 _PART_BYTES = knobs.waits(256 << 10, tiny=4096)
 """The size of one part of a journal in a backup. The client asks for the next."""
@@ -47,23 +43,21 @@ class _Backup(Struct):
     copy_error: OSError | None = None
 
 
+@dataclass(eq=False)
 class BackupMarks:
     """The backups in progress on one node, by their random tokens."""
 
-    def __init__(self, node: Node) -> None:
-        self._node, self._loop = node, node.loop
-        self._disk = DiskJobs(node.loop)
-        self._holds = Holds(HOLD_S)
-        self._output = OutputHold(node.journal_directory)
-        self._backups: dict[bytes, _Backup] = {}
+    _loop: Loop
+    _directory: str
+    _store: JournalStore | None
+    replicated: Callable[[], Iterable[ActorId]]
+    """Returns the actors whose journal this node sends to a replica."""
 
-    async def prepare(self) -> None:
-        """Verify the journals that no actor has opened since a reboot, before anything pauses."""
-        revival = self._node.revival
-        if (store := revival.store) is not None and revival.claims is not None:
-            records = [each for each in revival.catalog.records.values() if each.is_durable]
-            actors = [each.actor for each in records if is_usable(each, store.holder)]
-            await revival.claims.repairs.run(partial(_repair, store, actors))
+    def __post_init__(self) -> None:
+        self._disk = DiskJobs(self._loop)
+        self._holds = Holds(HOLD_S)
+        self._output = OutputHold(self._directory)
+        self._backups: dict[bytes, _Backup] = {}
 
     # -- The cut -----------------------------------------------------------------------------------
 
@@ -74,10 +68,9 @@ class BackupMarks:
         # The workers read the real clock, and the loop's time may lag.
         self._holds.hold(token, time.monotonic())
         self._loop.spawn(self._keep(token))
-        cluster, holder = self._node.cluster, self._node.revival.holder
-        assert cluster is not None
         self._publish_hold()
-        return HeldNode(holder.directory_id if holder else "", [*cluster.journals.replica_nodes()])
+        directory_id = self._store.holder.directory_id if self._store else ""
+        return HeldNode(directory_id, [*self.replicated()])
 
     def _publish_hold(self) -> None:
         if (deadline := self._holds.deadline) is None:
@@ -87,7 +80,7 @@ class BackupMarks:
 
     async def mark(self, token: bytes, actors: list[ActorId]) -> list[ActorId]:
         """Mark journals, and return the actors that have one."""
-        store, marks = self._node.revival.store, self._backup(token).marks
+        store, marks = self._store, self._backup(token).marks
         while actors and store is not None:
             self._holds.confirm(token, time.monotonic())
             if actors := [each for each in actors if not self._try_mark(store, token, each)]:
@@ -99,10 +92,6 @@ class BackupMarks:
                 " temporary copy of its shards"
             )
         return [*marks]
-
-    @property
-    def _directory(self) -> str:
-        return self._node.journal_directory
 
     def _try_mark(self, store: JournalStore, token: bytes, actor: ActorId) -> bool:
         link = os.path.join(store.directory, f"{actor.hex()}.{token.hex()}.journal.mark")
@@ -186,10 +175,3 @@ class BackupMarks:
 
     def close(self) -> None:
         self._disk.close()
-
-
-def _repair(store: JournalStore, actors: list[ActorId]) -> None:
-    for actor in actors:
-        with contextlib.suppress(FileNotFoundError):
-            if not is_from_this_boot(store.path(actor)):
-                store.repair(actor, is_durable=True)

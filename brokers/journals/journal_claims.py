@@ -13,14 +13,15 @@ A claim has these steps, and gives the name up again if one fails:
 from __future__ import annotations
 
 import contextlib
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from zray import errors
 from zray.journal.durable_directory import salvage_advice
+from zray.journal.durable_journal import is_from_this_boot
 from zray.journal.journal import DamagedFileError
 from zray.journal.journal_store import JournalStore
 from zray.protocol import peer_messages
@@ -29,14 +30,14 @@ from zray.protocol.ids import ActorId, NodeId
 from zray.protocol.journal_records import Holder, JournalRecord, Manifest
 from zray.protocol.specs import code_of_actor
 
+from ..gcs_client.shared_tables import SharedTables
+from ..lineage.local_tables import LocalTables
+from ..peers.members import Members
+from ..processes.loop import Loop
 from .disk_jobs import DiskJobs
-from .journal_catalog import Snapshot
-from .revival_policy import may_lack_journal
+from .journal_catalog import Catalog, Snapshot
+from .revival_policy import is_usable, may_lack_journal
 from .stale_copies import StaleCopies
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
-    from ..node import Node
 
 _MISSING = "the file is missing"
 
@@ -54,27 +55,47 @@ class Claim(Struct, frozen=True):
     """The nodes with a copy to use if that one is damaged. The claimed record has the holder."""
 
 
+@dataclass(eq=False)
 class JournalClaims:
     """The claims of one node, and its part in the claims of other nodes."""
 
-    def __init__(self, node: Node, store: JournalStore) -> None:
-        self._node, self._store = node, store
-        self.repairs = DiskJobs(node.loop)
-        self.stale_copies = StaleCopies(node, store, self.repairs)
+    _node_id: NodeId
+    _loop: Loop
+    _local_tables: LocalTables
+    _tables: SharedTables
+    _store: JournalStore
+    _catalog: Catalog
+
+    def __post_init__(self) -> None:
+        self.repairs = DiskJobs(self._loop)
+        self._members: Members | None = None
+        self.stale_copies: StaleCopies | None = None
+        """A standalone node has no witness: its catalog is in the same directory."""
         self.busy: set[bytes] = set()
         """The keys with a claim in progress on this node."""
 
-    def join(self, cluster: Cluster) -> None:
-        cluster.members.on_request(peer_messages.LinkJournal, self._on_link_request)
-        self.stale_copies.join(cluster)
+    def join(
+        self, members: Members, tables: SharedTables, catalog: Catalog, stale_copies: StaleCopies
+    ) -> None:
+        self._members = members
+        self._tables = tables
+        self._catalog = catalog
+        self.stale_copies = stale_copies
+        members.on_request(peer_messages.LinkJournal, self._on_link_request)
+
+    async def repair_unopened(self) -> None:
+        """Verify the durable journals that no actor has opened since a reboot."""
+        records = [each for each in self._catalog.records.values() if each.is_durable]
+        actors = [each.actor for each in records if is_usable(each, self._store.holder)]
+        await self.repairs.run(partial(_repair, self._store, actors))
 
     async def claim(self, claim: Claim) -> JournalRecord | None:
         """Run steps 1 to 3. Return the new record, or None if another actor was faster."""
-        node, record = self._node, claim.record
+        record = claim.record
         self.busy.add(record.key)
         try:
             fields = (record.actor, record.class_id, record.job["job"], record.spec)
-            is_free = await node.shared_tables.register_actor(*fields)
+            is_free = await self._tables.register_actor(*fields)
             return await self._take_journal(claim) if is_free else None
         finally:
             self.busy.discard(record.key)
@@ -100,10 +121,10 @@ class JournalClaims:
             self._give_up(record.actor)
             text = f"the journal of {record.label} cannot be used: {problem}"
             raise errors.DurabilityError(text, reason=problem)
-        if previous and previous.actor == record.previous and self.stale_copies.is_enabled:
+        if previous and previous.actor == record.previous and self.stale_copies:
             record = self._with_ancestry(record, previous)
         try:
-            if await self._node.revival.catalog.swap(record.key, claim.seen, record):
+            if await self._catalog.swap(record.key, claim.seen, record):
                 return record
         except errors.ZrayError as error:
             self._give_up(record.actor, may_be_committed=isinstance(error, errors.GcsError))
@@ -120,22 +141,22 @@ class JournalClaims:
         return record._replace(root=previous.root or previous.actor, resumed_at=resumed_at)
 
     def _give_up(self, actor: ActorId, *, may_be_committed: bool = False) -> None:
-        self._node.local_tables.actor_died(actor)
-        self._node.shared_tables.actor_died(actor, keeps_name=False)
+        self._local_tables.actor_died(actor)
+        self._tables.actor_died(actor, keeps_name=False)
         if not may_be_committed:
             with contextlib.suppress(OSError):
-                self._store.remove(actor, sync=self._node.cluster is None)
+                self._store.remove(actor, sync=self._members is None)
 
     async def link(self, source: NodeId, manifest: Manifest) -> str:
         """Have a node do step 2. Return the text of an error, or ""."""
-        cluster, record = self._node.cluster, manifest.record
-        if cluster is None or source == self._node.node_id:
+        members, record = self._members, manifest.record
+        if members is None or source == self._node_id:
             return await self._link_locally(manifest)
         request = peer_messages.LinkJournal(
             actor=record.actor, catalog=manifest.catalog_id, record=record.pack()
         )
         try:
-            reply = await cluster.members.request(source, request, peer_messages.JournalLinked)
+            reply = await members.request(source, request, peer_messages.JournalLinked)
         except errors.ClusterError:
             return f"node {source.hex()} is unreachable"
         return reply.error
@@ -146,8 +167,8 @@ class JournalClaims:
             await self.repairs.run(
                 partial(store.repair, record.previous, is_durable=record.is_durable)
             )
-            if self.stale_copies.is_enabled and record.previous != record.actor:
-                previous = (await self._node.revival.catalog.read(record.key)).record
+            if self.stale_copies and record.previous != record.actor:
+                previous = (await self._catalog.read(record.key)).record
                 is_listed = previous is not None and previous.actor == record.previous
                 if (
                     previous
@@ -179,13 +200,20 @@ class JournalClaims:
 
     def save_code(self, record: JournalRecord) -> str:
         """Store a durable actor's code where no GCS does. Return the error's text, or ""."""
-        if self._node.cluster is not None or not record.is_durable:
+        if self._members is not None or not record.is_durable:
             return ""
         roots = sorted(code_of_actor(record.class_id, record.spec, record.lifecycle))
         try:
             code = self._store.read_code(record.actor)
-            code |= with_dependencies(roots, self._node.local_tables.code_of)
+            code |= with_dependencies(roots, self._local_tables.code_of)
             self._store.write_code(record.actor, code)
         except (OSError, errors.GcsError) as error:
             return str(error)
         return ""
+
+
+def _repair(store: JournalStore, actors: list[ActorId]) -> None:
+    for actor in actors:
+        with contextlib.suppress(FileNotFoundError):
+            if not is_from_this_boot(store.path(actor)):
+                store.repair(actor, is_durable=True)

@@ -9,23 +9,29 @@ bytes. `zray-node drain`, `stop` and `status` read the number of copies from her
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from zray.protocol.ids import ActorId, NodeId
 
-from ..actor_manager.manager import ALIVE, Actor
+from ..actor_manager.manager import ALIVE, Actor, ActorManager
 
 if TYPE_CHECKING:
-    from ..cluster import Cluster
+    from ..actor_manager.spec_replication import SpecReplication
+    from ..peers.members import LocalNode
+    from .journal_replication import JournalReplication
 
 
+@dataclass(eq=False)
 class JournalCopies:
     """One node's view of where the up-to-date copies of journals are."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._node, self._manager = cluster.node.node_id, cluster.node.actor_manager
-        self._specs, self._replication = cluster.actor_failover.spec_replication, cluster.journals
-        self._linked, self._membership = cluster.members, cluster.membership
+    _local: LocalNode
+    _manager: ActorManager
+    _specs: SpecReplication
+    _replication: JournalReplication
+
+    def __post_init__(self) -> None:
         self.owned: dict[ActorId, Actor] = {}
         """This node's actors with survives="node"."""
 
@@ -51,13 +57,13 @@ class JournalCopies:
     def _is_source(self, actor: Actor) -> bool:
         """Return whether this node has the primary copy, which it replicates to its successor."""
         journal_node = actor.journal_node
-        return journal_node == self._node or (
-            actor.has_replica and self._membership.is_dead(journal_node)
+        return journal_node == self._local.node_id or (
+            actor.has_replica and self._local.membership.is_dead(journal_node)
         )
 
     def _request(self, actor: Actor) -> None:
-        source = self._node if self._is_source(actor) else actor.journal_node
-        if _has_state(actor) and (source == self._node or source in self._linked):
+        source = self._local.node_id if self._is_source(actor) else actor.journal_node
+        if _has_state(actor) and (source == self._local.node_id or source in self._local.members):
             self._replication.request(actor.actor, source)
 
     def other_copies(self) -> dict[ActorId, NodeId]:
@@ -78,7 +84,7 @@ class JournalCopies:
         for owner_node, actor in self._standing_by():
             nodes.setdefault(actor.actor, owner_node)  # The actor may also run on this node.
         return {
-            actor: node if node in self._linked else b""
+            actor: node if node in self._local.members else b""
             for actor, node in nodes.items()
             if node is not None
         }

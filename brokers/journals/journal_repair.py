@@ -8,6 +8,7 @@ it is sent (zray/journal/journal_copy.py), and replaces the local files only onc
 from __future__ import annotations
 
 import logging
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from zray.errors import ClusterError
@@ -20,7 +21,10 @@ from zray.protocol.ids import ActorId, NodeId
 from ..processes.futures import Future, start
 
 if TYPE_CHECKING:
-    from ..cluster import Cluster
+    from ..actor_manager.manager import ActorManager
+    from ..actor_manager.spec_replication import SpecReplication
+    from ..peers.members import Members
+    from ..peers.successors import Successors
     from .journal_replication import JournalReplication
 
 _log = logging.getLogger(__name__)
@@ -38,19 +42,25 @@ class _Fetch:
         self.has_failed = False
 
 
+@dataclass(eq=False)
 class JournalRepair:
     """Both sides of the repair of journals on one node."""
 
-    def __init__(self, cluster: Cluster, replication: JournalReplication) -> None:
-        self._cluster, self._node, self._members = cluster, cluster.node, cluster.members
-        self._replication = replication
+    _members: Members
+    _successors: Successors
+    _manager: ActorManager
+    _specs: SpecReplication
+    _replication: JournalReplication
+    _directory: str
+
+    def __post_init__(self) -> None:
         self.fetches: dict[ActorId, _Fetch] = {}
-        cluster.members.on_request(peer_messages.FetchJournal, self._on_fetch)
-        cluster.members.on(peer_messages.JournalCopy, self._on_part)
+        self._members.on_request(peer_messages.FetchJournal, self._on_fetch)
+        self._members.on(peer_messages.JournalCopy, self._on_part)
 
     async def fetch(self, actor: ActorId, replica_node: NodeId | None = None) -> str:
         """Replace the local copy. Return the text of an error, or ""."""
-        owned = self._node.actor_manager.actors.get(actor)
+        owned = self._manager.actors.get(actor)
         previous = b"" if owned is None else owned.previous_node
         node = previous if previous in self._members else replica_node or b""
         if not (problem := await self.copy_from(node, actor, is_primary=node == previous)):
@@ -74,7 +84,7 @@ class JournalRepair:
         finally:
             del self.fetches[actor]
         if problem:
-            drop_partial(journal_path(self._node.journal_directory, actor))
+            drop_partial(journal_path(self._directory, actor))
             return f"the copy on node {node.hex()} is no help: {problem}"
         return ""
 
@@ -93,13 +103,12 @@ class JournalRepair:
         return ""
 
     def _has_current_copy(self, peer: NodeId, message: peer_messages.FetchJournal) -> bool:
-        actor = self._node.actor_manager.actors.get(message.actor)
+        actor = self._manager.actors.get(message.actor)
         if actor is not None:
             return actor.has_replica and actor.journal_node == peer
-        if self._cluster.successors.owner_node_of(message.actor) != peer:
+        if self._successors.owner_node_of(message.actor) != peer:
             return False
-        specs = self._cluster.actor_failover.spec_replication
-        return message.is_primary or specs.has_journal(peer, message.actor)
+        return message.is_primary or self._specs.has_journal(peer, message.actor)
 
     async def _on_fetch(
         self, peer: NodeId, message: peer_messages.FetchJournal

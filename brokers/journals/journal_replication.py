@@ -27,8 +27,8 @@ import os
 import re
 import shutil
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -61,11 +61,14 @@ from zray.protocol.packing import unpackb
 from zray.serialization.exceptions import encode_exception
 
 from ..actor_manager.death_notices import journal_damaged_error
-from ..actor_manager.manager import Actor, Start
+from ..actor_manager.manager import Actor, ActorManager, Start
+from ..actor_manager.spec_replication import SpecReplication
+from ..objects.restart_pins import RestartPins
+from ..peers.members import LocalNode
+from ..peers.successors import Successors
+from ..processes.sender import ProcessSender
+from .disk_jobs import DiskJobs
 from .journal_repair import JournalRepair
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
 
 _log = logging.getLogger(__name__)
 
@@ -120,15 +123,34 @@ class _Replica(Struct):
     """Whether the latest part is an empty one."""
 
 
+@dataclass(eq=False)
 class JournalReplication:
     """Both sides of journal replication on one node."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._node, self._members = cluster, cluster.node, cluster.members
-        self._node_id, self._directory = cluster.node.node_id, cluster.node.journal_directory
+    _local: LocalNode
+    _sender: ProcessSender
+    _successors: Successors
+    _restart_pins: RestartPins
+    _manager: ActorManager
+    _specs: SpecReplication
+    _disk: DiskJobs
+    directory: str
+    successor_of: Callable[[ActorId], NodeId | None]
+    """Returns the node that would take over an actor of this node, b"" if none is confirmed yet, or
+    None if the actor ends with this node."""
+    replicate_objects: Callable[[list[ObjectId]], object]
+    """Gives objects a copy on a second node."""
+    when_recorded: Callable[[ActorId, list[NodeId], Callable[[], None]], None]
+    """Calls back once the catalog names these nodes as the holders of a journal."""
+    remove_journal: Callable[[ActorId], None]
+    """Deletes a local journal, unless a revival may need it."""
+
+    def __post_init__(self) -> None:
+        self._node_id = self._local.node_id
+        self._members = self._local.members
         self._replicas: dict[ActorId, _Replica] = {}
         self._transfers: dict[ActorId, _Transfer] = {}
-        self._sync_directory = partial(sync_directory, self._directory)
+        self._sync_directory = partial(sync_directory, self.directory)
         self._unacknowledged: dict[ActorId, tuple[NodeId, JournalPart]] = {}
         """The received parts whose acknowledgement waits for the disk or the catalog."""
         self._unwritten: dict[ActorId, tuple[int, str]] = {}
@@ -138,14 +160,16 @@ class JournalReplication:
         """The last parts of journals for a restart, while their syncs run."""
         self._installing: set[ActorId] = set()
         """The copies whose new journal is in place, and whose key database has yet to follow."""
-        self._repair = JournalRepair(cluster, self)
-        cluster.members.on(peer_messages.ReplicateJournal, self.on_replicate_journal)
-        cluster.members.on(peer_messages.JournalPart, self.on_part)
-        cluster.members.on(peer_messages.JournalPartAck, self.on_ack)
-        cluster.members.on(peer_messages.JournalRefused, self.on_refused)
-        cluster.members.on(peer_messages.JournalRestore, self.on_transferred_part)
-        cluster.members.on(peer_messages.JournalRestored, self.on_journal_restored)
-        cluster.members.on(peer_messages.JournalDelete, self.on_journal_delete)
+        self._repair = JournalRepair(
+            self._members, self._successors, self._manager, self._specs, self, self.directory
+        )
+        self._members.on(peer_messages.ReplicateJournal, self.on_replicate_journal)
+        self._members.on(peer_messages.JournalPart, self.on_part)
+        self._members.on(peer_messages.JournalPartAck, self.on_ack)
+        self._members.on(peer_messages.JournalRefused, self.on_refused)
+        self._members.on(peer_messages.JournalRestore, self.on_transferred_part)
+        self._members.on(peer_messages.JournalRestored, self.on_journal_restored)
+        self._members.on(peer_messages.JournalDelete, self.on_journal_delete)
 
     # -- on the executing node -------------------------------------------------------------------
 
@@ -164,12 +188,12 @@ class JournalReplication:
         is_arriving = actor in self._repair.fetches or actor in self._installing
         if actor in self._replicas or is_arriving:
             return
-        if not is_partial(journal_path(self._directory, actor)):
+        if not is_partial(journal_path(self.directory, actor)):
             self._replicas[actor] = replica = _Replica(self._new_cursor(actor))
             self._send_next_part(actor, replica)
 
     def _new_cursor(self, actor: ActorId) -> CopyCursor:
-        return CopyCursor(journal_path(self._directory, actor), _PART_BYTES)
+        return CopyCursor(journal_path(self.directory, actor), _PART_BYTES)
 
     def stop(self, actor: ActorId) -> None:
         """Stop replicating a journal whose primary copy is no longer on this node."""
@@ -211,12 +235,8 @@ class JournalReplication:
         return await self._repair.copy_from(node, actor, is_primary=True)
 
     def _replica_node(self, actor: ActorId) -> NodeId | None:
-        owner_node = self._cluster.successors.owner_node_of(actor)
-        return (
-            self._cluster.actor_failover.successor_of(actor)
-            if owner_node == self._node_id
-            else owner_node or b""
-        )
+        owner_node = self._successors.owner_node_of(actor)
+        return self.successor_of(actor) if owner_node == self._node_id else owner_node or b""
 
     def _send_next_part(self, actor: ActorId, replica: _Replica) -> None:
         replica_node = self._replica_node(actor)
@@ -232,15 +252,13 @@ class JournalReplication:
             return
         replica.sent_probe = replica.probe
         replica.is_probing = replica.is_complete and not replica.is_dirty
-        path = journal_path(self._directory, actor)
+        path = journal_path(self.directory, actor)
         try:
             if replica_node is None:
                 progress = read_progress(path)
                 replica.is_dirty = replica.is_requested = False
                 self._commit(actor, replica, [self._node_id], progress)
-                self._cluster.actor_failover.on_journal_replicated(
-                    actor, self._node_id
-                )  # The actor needs no second copy.
+                self._on_replicated(actor, self._node_id)  # The actor needs no second copy.
                 return
             part = replica.cursor.empty_part() if replica.is_probing else replica.cursor.read()
         except (OSError, DamagedFileError) as error:
@@ -262,13 +280,20 @@ class JournalReplication:
         if replica.worker and (is_missing or replica.failed_reads >= _READ_ATTEMPTS):
             worker, replica.worker = replica.worker, b""
             if not self._has_ended(actor):
-                self._node.sender.notify(worker, messages.JournalAck(actor, 0, 0, 0, str(error)))
+                self._sender.notify(worker, messages.JournalAck(actor, 0, 0, 0, str(error)))
 
     def _has_ended(self, actor: ActorId) -> bool:
-        owner_node = self._cluster.successors.owner_node_of(actor)
+        owner_node = self._successors.owner_node_of(actor)
         if owner_node == self._node_id:
-            return actor not in self._node.actor_manager.actors
-        return owner_node == b"" or actor in self._node.restart_pins.remote_ended
+            return actor not in self._manager.actors
+        return owner_node == b"" or actor in self._restart_pins.remote_ended
+
+    def _on_replicated(self, actor: ActorId, source: NodeId) -> None:
+        """Record that the replica of a journal is complete, as its owner node or the successor."""
+        if actor in self._manager.actors:
+            self._manager.journal_replicated(actor)
+        elif source != self._node_id:
+            self._specs.journal_replicated(source, actor)
 
     def _commit(
         self,
@@ -288,12 +313,12 @@ class JournalReplication:
             ):
                 self._release_replies(actor, replica, done, begun)
 
-        self._node.revival.when_recorded(actor, nodes, release)
+        self.when_recorded(actor, nodes, release)
 
     def _release_replies(self, actor: ActorId, replica: _Replica, done: int, begun: int) -> None:
         replica.progress = done, begun
         if replica.worker:
-            self._node.sender.notify(
+            self._sender.notify(
                 replica.worker,
                 messages.JournalAck(
                     actor, done, begun, replica.request, "", replica.confirmed_probe
@@ -313,10 +338,10 @@ class JournalReplication:
         for actor, replica in list(self._replicas.items()):
             self._send_next_part(actor, replica)
         for actor, (nbytes, reason) in list(self._unwritten.items()):
-            if not is_partial(journal_path(self._directory, actor)):
+            if not is_partial(journal_path(self.directory, actor)):
                 del self._unwritten[actor]  # The journal is complete, or the actor has ended.
-            elif shutil.disk_usage(self._directory).free > nbytes:
-                self._refuse(self._cluster.successors.owner_node_of(actor), actor, reason)
+            elif shutil.disk_usage(self.directory).free > nbytes:
+                self._refuse(self._successors.owner_node_of(actor), actor, reason)
 
     def why_held(self, worker: ProcessId) -> str:
         """Return why the replies of a worker's actors are held back, or "" if they are not."""
@@ -355,9 +380,9 @@ class JournalReplication:
         replica.in_flight, replica.error = None, ""
         if part.page and not replica.is_complete:
             replica.is_complete = True
-            self._cluster.actor_failover.on_journal_replicated(actor, self._node_id)
+            self._on_replicated(actor, self._node_id)
             if not replica.worker:  # Otherwise the worker names the objects in JOURNALED.
-                self._node.objects.replication.replicate(self.objects_of(actor))
+                self.replicate_objects(self.objects_of(actor))
         if part.page:
             replica.failed_reads = 0
             self._commit(actor, replica, [self._node_id, replica_node], (ack.done, ack.started))
@@ -376,12 +401,12 @@ class JournalReplication:
                 replica.cursor.rewind()  # Earlier parts may be lost.
             if reason.startswith(_DAMAGED):
                 replica.is_complete = False
-            is_from_owner = (
-                reason == _NOT_PLACED_HERE and peer == self._cluster.successors.owner_node_of(actor)
+            is_from_owner = reason == _NOT_PLACED_HERE and peer == self._successors.owner_node_of(
+                actor
             )
-            if is_from_owner and self._node.sender.process_of(replica.worker) is None:
+            if is_from_owner and self._sender.process_of(replica.worker) is None:
                 self.stop(actor)  # The actor has moved, or else its owner node will ask again.
-        elif self._node.actor_manager.journal_node_of(actor) == peer:
+        elif self._manager.journal_node_of(actor) == peer:
             self.transfer(actor, peer)
 
     def _refuse(self, node: NodeId | None, actor: ActorId, reason: str) -> None:
@@ -402,7 +427,7 @@ class JournalReplication:
     def stored(self) -> list[ActorId]:
         """Return the actors that have a journal, or a partial copy of one, on this node."""
         try:
-            names = os.listdir(self._directory)
+            names = os.listdir(self.directory)
         except OSError as error:
             if error.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOENT):
                 raise
@@ -412,15 +437,15 @@ class JournalReplication:
 
     def on_journal_delete(self, _peer: NodeId, message: peer_messages.JournalDelete) -> None:
         self.on_actor_died(message.actor)
-        self._cluster.actor_failover.spec_replication.journal_deleted(message.actor)
-        self._node.restart_pins.remote_actor_ended(message.actor)
+        self._specs.journal_deleted(message.actor)
+        self._restart_pins.remote_actor_ended(message.actor)
 
     def on_actor_died(self, actor: ActorId) -> None:
         """Delete the journal of a dead actor."""
         self._replicas.pop(actor, None)
         self._unacknowledged.pop(actor, None)
         self._restoring.pop(actor, None)
-        self._node.revival.remove_journal(actor)
+        self.remove_journal(actor)
 
     # -- on the owner node or its successor ------------------------------------------------------
 
@@ -429,7 +454,7 @@ class JournalReplication:
 
         The list of a damaged journal ends at the damage, which the restart then reports.
         """
-        path, named = journal_path(self._directory, actor), dict[ObjectId, None]()
+        path, named = journal_path(self.directory, actor), dict[ObjectId, None]()
         try:
             for _kind, data in read_journal(path, kind=PINNED_OBJECTS):
                 named.update(dict.fromkeys(unpackb(data)))
@@ -449,7 +474,7 @@ class JournalReplication:
             # does not know of a failover of its owner node yet.
             self._refuse(executing_node, actor, _NOT_PLACED_HERE)
             return
-        path = journal_path(self._directory, actor)
+        path = journal_path(self.directory, actor)
         try:
             self._finish_install(actor)
             check_replica(path, part)
@@ -458,7 +483,7 @@ class JournalReplication:
             return
         self._unacknowledged[actor] = executing_node, part
         if part.page.startswith(DURABLE_MAGICS):
-            self._node.loop.spawn(self._sync(actor, part))
+            self._local.loop.spawn(self._sync(actor, part))
             return
         try:
             write_part(path, part)
@@ -477,8 +502,8 @@ class JournalReplication:
 
     def _is_source(self, node: NodeId, actor: ActorId) -> bool:
         return node in (
-            self._node.actor_manager.journal_node_of(actor),
-            self._cluster.successors.owner_node_of(actor),
+            self._manager.journal_node_of(actor),
+            self._successors.owner_node_of(actor),
         )
 
     def _source_of(self, actor: ActorId, part: JournalPart) -> NodeId:
@@ -494,7 +519,7 @@ class JournalReplication:
 
     async def _sync(self, actor: ActorId, part: JournalPart) -> None:
         """Write, sync and acknowledge a commit. A new replica first replaces the old one."""
-        path, disk = journal_path(self._directory, actor), self._node.replica_syncs
+        path, disk = journal_path(self.directory, actor), self._disk
         failure = f"{_SYNC_FAILED}: "
         try:
             if part.change:
@@ -523,11 +548,11 @@ class JournalReplication:
 
     async def _install(self, actor: ActorId, staged: str, commit: JournalPart) -> None:
         """Do as journal_files.install() does, but sync in the thread."""
-        os.replace(staged, journal_path(self._directory, actor))
+        os.replace(staged, journal_path(self.directory, actor))
         if commit.change == DatabaseChange.REPLACE:
             self._installing.add(actor)
             try:
-                await self._node.replica_syncs.run(self._sync_directory)
+                await self._disk.run(self._sync_directory)
             finally:
                 self._finish_install(actor, is_synced=True)
 
@@ -535,7 +560,7 @@ class JournalReplication:
         """Put a pending key database in place. Whatever else changes the copy calls this first."""
         if actor in self._installing:
             self._installing.remove(actor)
-            path = journal_path(self._directory, actor)
+            path = journal_path(self.directory, actor)
             if not is_synced:
                 self._sync_directory()
             with contextlib.suppress(FileNotFoundError):  # The actor has ended.
@@ -549,16 +574,10 @@ class JournalReplication:
 
         source, _part = self._unacknowledged[actor]
         if part.page:
-            self._cluster.actor_failover.on_journal_replicated(actor, source)
-            self._node.revival.when_recorded(actor, [source, self._node_id], acknowledge)
+            self._on_replicated(actor, source)
+            self.when_recorded(actor, [source, self._node_id], acknowledge)
         else:
             acknowledge()
-
-    def is_available(self, node: NodeId) -> bool:
-        """Return whether an actor can restart on this node: it is reachable and not draining."""
-        return node == self._node_id or (
-            node in self._members and node not in self._cluster.draining.others
-        )
 
     def transfer(self, actor: ActorId, executing_node: NodeId, *, must_exist: bool = False) -> None:
         """Send the replica to the node where the actor restarts, ahead of START_ACTOR.
@@ -566,7 +585,7 @@ class JournalReplication:
         If there is no replica, no reply of an earlier incarnation was released, so the actor starts
         fresh. `must_exist` rules that out (Lifecycle.has_journal).
         """
-        path, previous = journal_path(self._directory, actor), self._transfers.pop(actor, None)
+        path, previous = journal_path(self.directory, actor), self._transfers.pop(actor, None)
         self._unacknowledged.pop(actor, None)
         with contextlib.suppress(OSError):  # The restart reports files that do not match.
             self._finish_install(actor)
@@ -577,7 +596,7 @@ class JournalReplication:
             if previous is not None and previous.node == executing_node:
                 transfer.delayed = previous.delayed
             self._transfers[actor] = transfer
-            self._node.loop.spawn(self._run_transfer(actor, transfer))
+            self._local.loop.spawn(self._run_transfer(actor, transfer))
 
     def delays_start(self, actor: Actor) -> bool:
         """Return whether a transfer is in progress. It repeats the Start command at its end."""
@@ -587,7 +606,7 @@ class JournalReplication:
         return transfer is not None
 
     async def _run_transfer(self, actor_id: ActorId, transfer: _Transfer) -> None:
-        manager = self._node.actor_manager
+        manager = self._manager
 
         def is_current() -> bool:
             return self._transfers.get(actor_id) is transfer and actor_id in manager.actors
@@ -633,7 +652,7 @@ class JournalReplication:
             self._send(node, kind, actor, part)
             is_paused = count % _BURST_PARTS == 0 and not part.page
             while is_paused:
-                await self._node.loop.sleep(_BURST_PAUSE_S)
+                await self._local.loop.sleep(_BURST_PAUSE_S)
                 member = self._members.get(node)
                 if member is None or not is_wanted():
                     return False
@@ -660,14 +679,14 @@ class JournalReplication:
             self._unwritten.pop(actor, None)
         elif actor in self._unwritten:
             return  # An earlier part is missing.
-        self._node.loop.spawn(store())
+        self._local.loop.spawn(store())
 
     async def restore_part(self, actor: ActorId, part: JournalPart) -> bool:
         """Write a part of a journal for a restart, and return whether the journal is complete.
 
         The worker waits until the journal is in place, and syncs it when it opens it.
         """
-        path, disk = journal_path(self._directory, actor), self._node.replica_syncs
+        path, disk = journal_path(self.directory, actor), self._disk
         if part.is_first:
             self._unacknowledged.pop(actor, None)
             self._restoring.pop(actor, None)
@@ -695,7 +714,7 @@ class JournalReplication:
         return True
 
     def on_journal_restored(self, peer: NodeId, message: peer_messages.JournalRestored) -> None:
-        self._node.actor_manager.journal_transferred(peer, message.actor)
+        self._manager.journal_transferred(peer, message.actor)
 
     @staticmethod
     def part_of(message: peer_messages.JournalData, data: Payload, page: Payload) -> JournalPart:

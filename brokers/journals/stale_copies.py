@@ -15,23 +15,24 @@ A snapshot of the GCS takes the catalog back too. The manifests of the other nod
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.journal.durable_directory import salvage_advice
 from zray.journal.journal import DamagedFileError
 from zray.journal.journal_store import JournalStore
 from zray.protocol import peer_messages
-from zray.protocol.journal_records import LIVE, JournalRecord
+from zray.protocol.ids import NodeId
+from zray.protocol.journal_records import LIVE, Holder, JournalRecord
 
+from ..peers.members import LocalNode
 from . import revival_policy as policy
 from .disk_jobs import DiskJobs
+from .journal_catalog import Catalog
+from .journal_replication import JournalReplication
 from .revival_texts import why_stale
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
-    from ..node import Node
 
 _ROUND_S = 1.0
 _WRITE_PAUSE_S = 0.05
@@ -40,50 +41,52 @@ _JOIN_S = 5.0
 """The time after a node's start for which it waits for the other holders to join."""
 
 
+@dataclass(eq=False)
 class StaleCopies:
     """One node's watermarks, and its part in the comparison of copies."""
 
-    def __init__(self, node: Node, store: JournalStore, disk: DiskJobs) -> None:
-        self._node, self._store, self._disk = node, store, disk
-        self._started_at = node.loop.now
+    _local: LocalNode
+    _store: JournalStore
+    _disk: DiskJobs
+    _catalog: Catalog
+    _replication: JournalReplication
+    present: Callable[[], dict[NodeId, Holder]]
+    """Returns the directories of this node and of the linked nodes."""
+    is_away: Callable[[JournalRecord], bool]
+    """Returns whether a record's actor is known to be lost."""
 
-    def join(self, cluster: Cluster) -> None:
-        cluster.members.on_request(peer_messages.CompareJournal, self._on_compare)
-        self._node.loop.spawn(self._run())
-
-    @property
-    def is_enabled(self) -> bool:
-        """A standalone node has no witness: its catalog is in the same directory."""
-        return self._node.cluster is not None
+    def __post_init__(self) -> None:
+        self._started_at = self._local.loop.now
+        self._local.members.on_request(peer_messages.CompareJournal, self._on_compare)
+        self._local.loop.spawn(self._run())
 
     # -- watermarks ------------------------------------------------------------------------------
 
     async def _run(self) -> None:
         while True:
-            await self._node.loop.sleep(_ROUND_S)
+            await self._local.loop.sleep(_ROUND_S)
             await self.raise_watermarks(_WRITE_PAUSE_S)
 
     async def raise_watermarks(self, pause_s: float = 0.0) -> None:
         """Record the progress of the journals whose primary copy is on this node."""
-        node, store, revival = self._node, self._store, self._node.revival
-        for record in [copy.record for copy in store.manifests.values() if self.is_enabled]:
-            if record.state != LIVE or revival.is_away(record):
+        store = self._store
+        for record in [copy.record for copy in store.manifests.values()]:
+            if record.state != LIVE or self.is_away(record):
                 continue  # A write would conflict with a claim.
             with contextlib.suppress(OSError, DamagedFileError, errors.GcsError):  # It stays low.
                 if (calls := self._safe_calls(record)) > record.watermark:
                     if record.is_durable:  # A compaction may just have renamed the journal.
                         await self._disk.run(partial(store.sync, record.actor))
-                    await revival.catalog.update(record.key, record.actor, {"watermark": calls})
-                    await node.loop.sleep(pause_s)
+                    await self._catalog.update(record.key, record.actor, {"watermark": calls})
+                    await self._local.loop.sleep(pause_s)
 
     def _safe_calls(self, record: JournalRecord) -> int:
         """Return a number of calls that no holder can lose."""
-        assert self._node.cluster is not None
         if not policy.is_usable(record, self._store.holder):
             return 0
         calls = self._store.synced_calls(record.actor)
         if record.spec.survives_node:
-            return min(calls, self._node.cluster.journals.released_calls(record.actor))
+            return min(calls, self._replication.released_calls(record.actor))
         return calls
 
     # -- claims ----------------------------------------------------------------------------------
@@ -97,8 +100,8 @@ class StaleCopies:
 
     def awaits_holders(self, record: JournalRecord) -> bool:
         """Return whether another copy may be about to appear, because the cluster is starting."""
-        is_starting = self.is_enabled and self._node.loop.now < self._started_at + _JOIN_S
-        return is_starting and bool(policy.absent_holders(record, self._node.revival.present()))
+        is_starting = self._local.loop.now < self._started_at + _JOIN_S
+        return is_starting and bool(policy.absent_holders(record, self.present()))
 
     async def has_longer_copy(self, record: JournalRecord) -> bool:
         """Return whether another holder has more of a journal than this node.
@@ -106,14 +109,13 @@ class StaleCopies:
         Raises:
             ClusterError: a holder has not answered.
         """
-        node, cluster = self._node, self._node.cluster
-        others = {*policy.usable_nodes(record, node.revival.present())} - {node.node_id}
-        if cluster is None or not (others and self.is_enabled):
+        others = {*policy.usable_nodes(record, self.present())} - {self._local.node_id}
+        if not others:
             return False
         calls = await self.calls_in(record)
         for other in sorted(others):
             request = peer_messages.CompareJournal(record=record.pack())
-            reply = await cluster.members.request(other, request, peer_messages.JournalCompared)
+            reply = await self._local.members.request(other, request, peer_messages.JournalCompared)
             if reply.is_ahead or reply.calls > calls:
                 return True
         return False
@@ -128,8 +130,7 @@ class StaleCopies:
         is_ahead = any(
             policy.is_ahead(copy, record) and copy.record.generation > record.generation
             for copy in self._store.manifests.values()
-            if copy.catalog_id == self._node.revival.catalog.catalog_id
-            or not self._node.revival.catalog.is_loaded
+            if copy.catalog_id == self._catalog.catalog_id or not self._catalog.is_loaded
         )
         calls = await self.calls_in(record)
         return peer_messages.JournalCompared(calls=calls, is_ahead=is_ahead)

@@ -14,8 +14,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 
@@ -23,17 +25,16 @@ from zray import errors
 from zray.net.peer_router import LINK_FRAME_BYTES_MAX, Payload
 from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, ProcessId
-from zray.protocol.limits import LINEAGE_COPIES, LINEAGE_MESSAGE_BYTES_MAX
+from zray.protocol.limits import LINEAGE_MESSAGE_BYTES_MAX
 from zray.protocol.roles import Role
 
-from ..peers.members import TASKS
-from ..processes.loop import SWEEP_S
+from ..peers.members import TASKS, LocalNode
+from ..peers.relay import Relays
+from ..processes.registry import Processes
 from ..storage.lineage_log import LineageLog, record_count, unpack_blob
 from .inherited_index import LineageIndex
+from .local_tables import LocalTables
 from .replication import SETTLE_S, EndLineage, LineageReplication, SendLineage
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
 
 _log = logging.getLogger(__name__)
 
@@ -56,20 +57,27 @@ class _Replica(Struct):
     """The replica's index, once this node uses it for reconstruction."""
 
 
+@dataclass(eq=False)
 class LineageReplicas:
     """The sending and the receiving side of lineage replication on one node."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        node = cluster.node
-        self._cluster, self._loop, self._local_tables = cluster, node.loop, node.local_tables
-        self._members, self._membership = cluster.members, cluster.membership
-        self._relays = cluster.relays
+    _local: LocalNode
+    _processes: Processes
+    _relays: Relays
+    _local_tables: LocalTables
+    _directory: str
+    copies: int
+    """The number of backups that a full node keeps."""
+    is_successor_registered: Callable[[], bool]
+    """Returns whether the GCS names the first backup as the successor."""
+    on_first_backup_changed: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self._loop = self._local.loop
         # The lineage of a remote driver's node is useless once that node is gone.
-        copies = (
-            node.settings.get("lineage_copies", LINEAGE_COPIES) if node.role is Role.NODE else 0
-        )
-        self._path = Path(node.directory, "copies")
-        self.replication = LineageReplication(node.node_id, copies, SETTLE_S)
+        count = self.copies if self._local.role is Role.NODE else 0
+        self._path = Path(self._directory, "copies")
+        self.replication = LineageReplication(self._local.node_id, count, SETTLE_S)
         self.replicas: dict[tuple[NodeId, int], dict[str, _Replica]] = {}
         """The replicas by (node, incarnation), and then by job."""
         self.failures = 0
@@ -82,10 +90,9 @@ class LineageReplicas:
         self._first_backup: NodeId = b""
         if self._path.exists():
             shutil.rmtree(self._path)
-        cluster.members.on(peer_messages.Lineage, self.handle_lineage)
-        cluster.members.on(peer_messages.LineageAck, self.handle_ack)
-        cluster.members.on(peer_messages.LineageEnded, self.handle_lineage_ended)
-        cluster.node.loop.call_every(SWEEP_S, self.tick)
+        self._local.members.on(peer_messages.Lineage, self.handle_lineage)
+        self._local.members.on(peer_messages.LineageAck, self.handle_ack)
+        self._local.members.on(peer_messages.LineageEnded, self.handle_lineage_ended)
 
     # -- this node's lineage -----------------------------------------------------------------------
 
@@ -104,7 +111,9 @@ class LineageReplicas:
         self.replication.job_ended(job)
         self._perform()
         for (node, incarnation), replicas in list(self.replicas.items()):
-            if job in replicas and incarnation <= self._membership.dead_incarnations.get(node, 0):
+            if job in replicas and incarnation <= self._local.membership.dead_incarnations.get(
+                node, 0
+            ):
                 # The dead writer can't send LINEAGE_ENDED.
                 self.handle_lineage_ended(node, peer_messages.LineageEnded(incarnation, job))
 
@@ -122,7 +131,7 @@ class LineageReplicas:
 
     def _submission_wait_s(self) -> float:
         """Return how long to wait for submissions whose references arrived first."""
-        now, alive = self._loop.now, self._cluster.node.processes.by_id
+        now, alive = self._loop.now, self._processes.by_id
         self._awaited_submissions = {
             process: until
             for process, until in self._awaited_submissions.items()
@@ -162,8 +171,7 @@ class LineageReplicas:
         """Return whether the successor has the awaited lineage, or no node can store it."""
         replication = self.replication
         return not replication.can_replicate or (
-            self._cluster.actor_failover.is_successor_registered()
-            and replication.is_replicated(self._barrier_positions)
+            self.is_successor_registered() and replication.is_replicated(self._barrier_positions)
         )
 
     def _replicate_flushed(self) -> None:
@@ -185,15 +193,15 @@ class LineageReplicas:
                 if isinstance(command, SendLineage):
                     self._send(command)
                 elif isinstance(command, EndLineage):
-                    incarnation = self._membership.incarnation
-                    self._members.send(
+                    incarnation = self._local.membership.incarnation
+                    self._local.members.send(
                         command.node,
                         peer_messages.LineageEnded(incarnation, command.job),
                         sender=TASKS,
                     )
         if self.replication.first_backup != self._first_backup:
             self._first_backup = self.replication.first_backup
-            self._cluster.gcs.successor_registration.tick()
+            self.on_first_backup_changed()
 
     def _send(self, command: SendLineage) -> None:
         positions: list[int] = []
@@ -209,8 +217,11 @@ class LineageReplicas:
             if len(blob) <= LINK_FRAME_BYTES_MAX:  # A larger blob is skipped and leaves a gap.
                 positions.append(position)
                 blobs.append(blob)
-        incarnation, bytes_max = self._membership.incarnation, self._local_tables.lineage_bytes_max
-        if size and not self._members.send(
+        incarnation, bytes_max = (
+            self._local.membership.incarnation,
+            self._local_tables.lineage_bytes_max,
+        )
+        if size and not self._local.members.send(
             command.node,
             peer_messages.Lineage(incarnation, command.job, [*positions, end], bytes_max),
             payloads=tuple(blobs),
@@ -235,7 +246,7 @@ class LineageReplicas:
         incarnation, positions = message.incarnation, message.positions
         if len(positions) != len(blobs) + 1 or positions != sorted(positions):
             raise errors.RemoteProtocolError("LINEAGE with blobs and positions that do not match")
-        if not self._membership.admits(node, incarnation):
+        if not self._local.membership.admits(node, incarnation):
             raise errors.RemoteProtocolError(f"LINEAGE of incarnation {incarnation}, which is dead")
         records = [unpack_blob(bytes(blob)) for blob in blobs]
         if any(each is None for each in records):
@@ -254,7 +265,7 @@ class LineageReplicas:
             self.failures += 1
             _log.warning(f"lineage of node {node.hex()} can't be kept: {error}")
             stored_end = positions[0]
-        self._members.send(node, peer_messages.LineageAck(message.job, stored_end))
+        self._local.members.send(node, peer_messages.LineageAck(message.job, stored_end))
 
     def _replica_of(self, node: NodeId, message: peer_messages.Lineage) -> _Replica:
         incarnation, job = message.incarnation, message.job
@@ -295,7 +306,7 @@ class LineageReplicas:
 
     def _seal(self) -> None:
         """Seal the replicas of the incarnations that the GCS has declared dead."""
-        ended = self._membership.dead_incarnations
+        ended = self._local.membership.dead_incarnations
         for (node, incarnation), replicas in self.replicas.items():
             if incarnation <= ended.get(node, 0) and not all(
                 each.sealed for each in replicas.values()

@@ -18,7 +18,6 @@ Files (P = pure state machine, S = does I/O):
     remote_objects.py      S  Connects the directory to other nodes and to object transfer.
     inline_transfer.py     S  Sends medium-sized values over the peer link instead of a pull.
     shared_values.py       S  Stores an eager result that its owner passes on.
-    borrow_barrier.py      P  Delays messages until borrowed references are acknowledged.
     deferred_pulls.py      P  Pulls that wait for a link to a source.
     store.py               S  Extent leases, and eviction and spilling when memory is full.
     allocator.py           P  The allocator of the shared-memory segment.

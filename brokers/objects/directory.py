@@ -14,7 +14,7 @@ references nested in its value. Actor handles are counted in the same way.
 
 Across nodes, counting has two levels. The owner node of an object is the node in its id. Any other
 node treats the object as foreign: it counts its own holders, and the owner node counts that node
-once while it has any (ownership.py). borrow_barrier.py keeps a release from overtaking the
+once while it has any (ownership.py). peers/borrow_barrier.py keeps a release from overtaking the
 reference that replaces it.
 
 Locations. An entry starts without an outcome, and LOCATE requests wait on it. Its value is then

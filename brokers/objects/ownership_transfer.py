@@ -14,7 +14,7 @@ ownership.py applies each step to the directory.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
 from msgspec import Struct
 
@@ -22,11 +22,9 @@ from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, ObjectId
 from zray.protocol.roles import Role
 
-from .ownership import ReplicaRow, ReportRow
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
-
+from ..peers.members import LocalNode
+from ..peers.successors import Successors
+from .ownership import Ownership, ReplicaRow, ReportRow
 
 REPORT_TIMEOUT_S = 5.0
 """The time that a successor waits for the reports."""
@@ -46,18 +44,27 @@ class _LostNode(Struct):
     """Whether its successor now holds the references that it had."""
 
 
+@dataclass(eq=False)
 class OwnershipTransfer:
-    """One node's side of the failover protocol, as a successor or as a reporting node.
+    """One node's side of the failover protocol, as a successor or as a reporting node."""
 
-    Args:
-        perform: performs the directory's pending commands.
-    """
+    _local: LocalNode
+    _successors: Successors
+    _ownership: Ownership
+    _perform: Callable[[], None]
+    """Performs the directory's pending commands."""
+    successor: Callable[[], NodeId | None]
+    """Returns this node's successor, b"" if it is unconfirmed, or None if it has none."""
+    leaves_first: Callable[[NodeId], bool]
+    """Returns whether another node drains, and will not wait for this one."""
+    on_announced: Callable[[], None]
+    """Called when another node has announced a failover."""
+    on_reports_complete: Callable[[list[NodeId]], None]
+    """Gets the dead nodes for step 3, which ends with finish_failover()."""
 
-    def __init__(self, cluster: Cluster, perform: Callable[[], None]) -> None:
-        self._cluster, self._loop = cluster, cluster.node.loop
-        self._members, self._membership = cluster.members, cluster.membership
-        self._ownership = cluster.node.objects.ownership
-        self._perform = perform
+    def __post_init__(self) -> None:
+        self._members = self._local.members
+        self._membership = self._local.membership
         self._replicated: set[ObjectId] = set()
         """The objects of this draining node that its successor has acknowledged."""
         self._replicated_to: NodeId = b""
@@ -66,9 +73,9 @@ class OwnershipTransfer:
         """The start time of each failover for which this node is collecting reports."""
         self._unconfirmed: dict[NodeId, NodeId] = {}
         """The announced successor of each dead node, until the node table confirms it."""
-        cluster.members.on(peer_messages.FailoverBegin, self.on_failover_begin)
-        cluster.members.on(peer_messages.FailoverReport, self.on_failover_report)
-        cluster.members.on(peer_messages.FailoverDone, self.on_failover_done)
+        self._members.on(peer_messages.FailoverBegin, self.on_failover_begin)
+        self._members.on(peer_messages.FailoverReport, self.on_failover_report)
+        self._members.on(peer_messages.FailoverDone, self.on_failover_done)
 
     # -- membership changes ----------------------------------------------------------------------
 
@@ -80,9 +87,9 @@ class OwnershipTransfer:
 
     def node_lost(self, node: NodeId) -> None:
         """Handle the loss of a node. Call this before the directory's node_lost()."""
-        self._lost[node] = _LostNode(self._loop.now)
+        self._lost[node] = _LostNode(self._local.loop.now)
         self._ownership.report_complete(node, self._ownership.in_failover)
-        if self._membership.has_live_owner(node, self._cluster.gcs_service.head()):
+        if self._successors.has_live_owner(node):
             self._ownership.undecided.add(node)
 
     @property
@@ -92,20 +99,18 @@ class OwnershipTransfer:
     def must_keep_refs(self, node: NodeId) -> bool:
         """Return whether a lost node's references must stay because a successor may need them."""
         lost = self._lost.get(node)
-        if lost is None or self._loop.now - lost.since >= self._failover_timeout_s:
+        if lost is None or self._local.loop.now - lost.since >= self._failover_timeout_s:
             return False
-        return not lost.is_taken_over and self._membership.has_live_owner(
-            node, self._cluster.gcs_service.head()
-        )
+        return not lost.is_taken_over and self._successors.has_live_owner(node)
 
     # -- reporting to a successor ----------------------------------------------------------------
 
     def on_failover_begin(self, peer: NodeId, message: peer_messages.FailoverBegin) -> None:
         """Direct the requests for the dead nodes' objects and actors to their successor."""
-        self._cluster.successors.announced(peer, message.dead_nodes)
+        self._successors.announced(peer, message.dead_nodes)
         self._unconfirmed.update(dict.fromkeys(message.dead_nodes, peer))
         self.tick()
-        self._cluster.actor_failover.refresh_owners()
+        self.on_announced()
 
     def tick(self) -> None:
         """Apply timeouts and changes of the node table, and send the reports that are due."""
@@ -113,7 +118,7 @@ class OwnershipTransfer:
             self._lost or self._ownership.undecided or self._unconfirmed or self._collecting_since
         ):
             return
-        now = self._loop.now
+        now = self._local.loop.now
         self._lost = {
             node: lost
             for node, lost in self._lost.items()
@@ -122,9 +127,7 @@ class OwnershipTransfer:
         for lost_node in sorted(self._ownership.undecided):
             lost = self._lost.get(lost_node)
             is_late = lost is None or now - lost.since >= self._failover_timeout_s
-            if is_late or not self._membership.has_live_owner(
-                lost_node, self._cluster.gcs_service.head()
-            ):
+            if is_late or not self._successors.has_live_owner(lost_node):
                 self._ownership.abandon(lost_node)
         confirmed: dict[NodeId, list[NodeId]] = {}
         for lost_node, peer in list(self._unconfirmed.items()):
@@ -140,7 +143,7 @@ class OwnershipTransfer:
 
     def _send_report(self, successor: NodeId, dead_nodes: list[NodeId]) -> None:
         self._perform()  # Pending commands are for the dead node and must not go to its successor.
-        is_node = self._cluster.role is Role.NODE
+        is_node = self._local.role is Role.NODE
         part: list[ReportRow] = []
         nbytes = 0
         for row in self._ownership.report_to_successor(dead_nodes, successor, values=is_node):
@@ -169,18 +172,16 @@ class OwnershipTransfer:
     @property
     def at_risk(self) -> int:
         """Return the number of objects that other nodes need and the successor lacks."""
-        successor = self._cluster.actor_failover.successor()
+        successor = self.successor()
         if successor is None:
             return 0
-        will_stay = successor == self._replicated_to and not self._cluster.draining.leaves_first(
-            successor
-        )
+        will_stay = successor == self._replicated_to and not self.leaves_first(successor)
         is_safe = self._replicated if will_stay else ()
         return sum(row[0] not in is_safe for row in self._ownership.objects_at_risk())
 
     def replicate_to_successor(self) -> None:
         """Replicate the objects at risk to the successor. A repeated call resends the rest."""
-        successor = self._cluster.actor_failover.successor() or b""
+        successor = self.successor() or b""
         if successor != self._replicated_to:
             self._replicated, self._replicated_to = set(), successor
         rows = [row for row in self._ownership.objects_at_risk() if row[0] not in self._replicated]
@@ -217,7 +218,7 @@ class OwnershipTransfer:
         living = {node for node, row in self._membership.living.items() if row.role is Role.NODE}
         ownership.begin_failover(dead, (living | self._members.keys()) - {local_node})
         for dead_node in dead:
-            self._collecting_since[dead_node] = self._loop.now
+            self._collecting_since[dead_node] = self._local.loop.now
         for member in list(self._members):
             self._members.send(member, peer_messages.FailoverBegin(dead))
         self.tick()
@@ -246,13 +247,13 @@ class OwnershipTransfer:
         ready = [
             dead_node
             for dead_node, since in self._collecting_since.items()
-            if self._loop.now - since >= REPORT_TIMEOUT_S + self._membership.extra_wait_s
+            if self._local.loop.now - since >= REPORT_TIMEOUT_S + self._membership.extra_wait_s
             or dead_node in self._ownership.fully_reported
         ]
         if ready:
             for dead_node in ready:
                 del self._collecting_since[dead_node]
-            self._cluster.lineage_failover.on_reports_complete(ready)
+            self.on_reports_complete(ready)
 
     def finish_failover(self, dead_nodes: list[NodeId]) -> None:
         """Finish the failover of dead nodes, once everything recoverable has been recovered."""

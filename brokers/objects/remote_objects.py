@@ -1,8 +1,8 @@
 """The I/O layer between the object directory, other nodes and the transfer thread.
 
 RemoteObjects turns the directory's commands into peer messages and pulls, and passes the transfer
-thread's events to the directory and the store. It also applies the borrow barrier to the node's
-outgoing messages (borrow_barrier.py).
+thread's events to the directory and the store. It also tells the borrow barrier of each ADD_REF
+and its acknowledgement (brokers/peers/borrow_barrier.py).
 """
 
 from __future__ import annotations
@@ -11,8 +11,7 @@ import logging
 import os
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
 from msgspec import Struct, field
 from msgspec.structs import astuple
@@ -24,19 +23,17 @@ from zray.protocol.ids import NodeId, ObjectId, node_of
 from zray.protocol.purposes import PULLED, Purpose
 from zray.protocol.roles import Role
 
-from ..processes.loop import SWEEP_S
+from ..peers.members import LocalNode
 from ..processes.outcomes import error_outcome
 from ..transfer import commands as transferring
 from ..transfer.io_thread import TransferThread
 from . import types
 from .allocator import Extent
-from .borrow_barrier import BorrowBarrier
 from .deferred_pulls import DeferredPulls
+from .directory import ObjectDirectory
 from .inline_transfer import InlineTransfer
 from .ownership_transfer import OwnershipTransfer
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
+from .store import Store
 
 _log = logging.getLogger(__name__)
 
@@ -67,30 +64,30 @@ class _PendingMessages(Struct):
     messages: deque[Message] = field(default_factory=deque)
 
 
+@dataclass(eq=False)
 class RemoteObjects:
-    """The cluster-facing side of a node's object directory.
+    """The cluster-facing side of a node's object directory."""
 
-    Args:
-        perform: performs the directory's pending commands.
-        bulk: the transfer thread.
-        address: the address at which other nodes reach this node's bulk port.
-    """
+    _local: LocalNode
+    _directory: ObjectDirectory
+    _store: Store
+    ownership_transfer: OwnershipTransfer
+    bulk: TransferThread
+    _perform: Callable[[], None]
+    """Performs the directory's pending commands."""
+    address: str
+    """The address at which other nodes reach this node's bulk port."""
 
-    def __init__(
-        self, cluster: Cluster, bulk: TransferThread, address: str, perform: Callable[[], None]
-    ) -> None:
-        node, directory = cluster.node, cluster.node.objects
-        self._members, self._membership = cluster.members, cluster.membership
-        self._node, self._loop = node.node_id, node.loop
-        self._directory, self._store = directory, node.store
-        self._perform = perform
-        self.bulk = bulk
+    def __post_init__(self) -> None:
+        self._node = self._local.node_id
+        self._loop = self._local.loop
+        self._members = self._local.members
+        self._membership = self._local.membership
         self.bulk_port = peer_messages.BulkPort(
-            address, bulk.name, bulk.lane_count, bulk.plain_port
+            self.address, self.bulk.name, self.bulk.lane_count, self.bulk.plain_port
         )
-        self.ownership_transfer = OwnershipTransfer(cluster, perform)
-        self.replication = directory.replication
-        self.barrier = BorrowBarrier()
+        self.replication = self._directory.replication
+        self.barrier = self._members.barrier
         self.peers: dict[NodeId, bytes] = {}
         """The name of each node on the bulk port."""
         self._pending_messages: dict[NodeId, _PendingMessages] = {}
@@ -105,31 +102,30 @@ class RemoteObjects:
         """The nodes from which each object is being pulled, for the error of a failed pull."""
         self._deferred_pulls = DeferredPulls()
         self.inline = InlineTransfer(
-            node.node_id, cluster.members, directory=directory, store=node.store
+            self._node, self._members, directory=self._directory, store=self._store
         )
         self._allocation_errors: dict[ObjectId, Exception] = {}
         self._expected: set[ObjectId] = set()
         """The objects that the transfer thread was asked to serve before their pull had started."""
-        directory.owner_node_died_outcome = error_outcome(
+        self._directory.owner_node_died_outcome = error_outcome(
             errors.OwnerDiedError("the node of the process that owns this object is gone")
         )
-        directory.all_copies_lost_outcome = error_outcome(
+        self._directory.all_copies_lost_outcome = error_outcome(
             errors.ObjectLostError("every node that had this object is gone")
         )
-        cluster.members.on(peer_messages.AddRef, self.on_add_ref)
-        cluster.members.on(peer_messages.AddRefAck, self.on_add_ref_ack)
-        cluster.members.on(peer_messages.RemoveRef, self.on_remove_ref)
-        cluster.members.on(peer_messages.Accept, self.on_accept)
-        cluster.members.on(peer_messages.CopyDropped, self.on_copy_dropped)
-        cluster.members.on(peer_messages.Evacuate, self.on_evacuate)
-        cluster.members.on(peer_messages.LocateRemote, self.on_locate_remote)
-        cluster.members.on(peer_messages.LocateReply, self.on_locate_reply)
-        cluster.members.on(peer_messages.Value, self.on_value)
-        cluster.members.on(peer_messages.Push, self.on_push)
-        cluster.members.on(peer_messages.Transfer, self.on_transfer)
-        cluster.members.on(peer_messages.Replicate, self.on_replicate)
-        cluster.members.on(peer_messages.ReplicateAck, self.on_replicate_ack)
-        cluster.node.loop.call_every(SWEEP_S, self.tick)
+        self._members.on(peer_messages.AddRef, self.on_add_ref)
+        self._members.on(peer_messages.AddRefAck, self.on_add_ref_ack)
+        self._members.on(peer_messages.RemoveRef, self.on_remove_ref)
+        self._members.on(peer_messages.Accept, self.on_accept)
+        self._members.on(peer_messages.CopyDropped, self.on_copy_dropped)
+        self._members.on(peer_messages.Evacuate, self.on_evacuate)
+        self._members.on(peer_messages.LocateRemote, self.on_locate_remote)
+        self._members.on(peer_messages.LocateReply, self.on_locate_reply)
+        self._members.on(peer_messages.Value, self.on_value)
+        self._members.on(peer_messages.Push, self.on_push)
+        self._members.on(peer_messages.Transfer, self.on_transfer)
+        self._members.on(peer_messages.Replicate, self.on_replicate)
+        self._members.on(peer_messages.ReplicateAck, self.on_replicate_ack)
 
     # -- membership ------------------------------------------------------------------------------
 
@@ -226,18 +222,6 @@ class RemoteObjects:
             self._directory.serve(object_id)
 
     # -- sending ---------------------------------------------------------------------------------
-
-    def admit(
-        self, node: NodeId, header: bytes, payloads: tuple[Payload, ...], sender: bytes
-    ) -> bool:
-        """Return whether a message may be sent now. If not, the barrier sends it later."""
-        if self._directory.commands:
-            self._perform()  # This iteration's ADD_REF and STORED_AT messages go first.
-        return self.barrier.is_open or self.barrier.admit(
-            node,
-            partial(self._members.deliver, node, header, payloads, sender=sender),
-            len(header) + sum(map(len, payloads)),
-        )
 
     def buffer_until_joined(
         self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]

@@ -15,6 +15,7 @@ Files (P = pure state machine, S = does I/O):
     authorization.py      P  restricts what the processes of clients and gateways may send
     relay.py              S  relays messages between the processes of two nodes
     fan_in.py             P  lets the replies to a fan-out of calls share a packet
+    borrow_barrier.py     P  delays messages until borrowed references are acknowledged
     lineage_barrier.py    P  holds messages back until their references' lineage is replicated
     backpressure.py       P  backpressure on remote callers of a slow local process
     gateway_calls.py      S  reassembles and inspects a gateway's messages before relaying them

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict
 from collections.abc import Collection
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from zray import errors
@@ -20,12 +21,12 @@ from zray.net.peer_router import Sender
 from zray.protocol import knobs, peer_messages
 from zray.protocol.roles import Role
 
-from ..processes.loop import SWEEP_S
-from .members import Member
+from .members import LocalNode, Member
 from .validation import BreachError
 
 if TYPE_CHECKING:
-    from ..cluster import Cluster
+    from zray.net.curve import ClusterKeys
+    from zray.net.peer_inbox import PeerInbox
 
 _log = logging.getLogger(__name__)
 
@@ -35,26 +36,24 @@ _ADDRESSES_MAX = knobs.rebuilds(10_000)
 its key again when it joins."""
 
 
+@dataclass(eq=False)
 class KeyListSharing:
-    """Sends and receives the key list for one node.
+    """Sends and receives the key list for one node."""
 
-    Args:
-        key_role: the role of the key that this node presents.
-    """
+    _local: LocalNode
+    _inbox: PeerInbox
+    _keys: ClusterKeys | None
+    _key_role: Role
+    """The role of the key that this node presents."""
 
-    def __init__(self, cluster: Cluster, key_role: Role) -> None:
-        self._members, self._inbox, self._role = cluster.members, cluster.inbox, cluster.role
-        self._keys = keys = cluster.keys
-        self._key_role = key_role
-        self._membership = cluster.membership
-        self._sent_version = 0 if keys is None else keys.acl.version
+    def __post_init__(self) -> None:
+        self._sent_version = 0 if self._keys is None else self._keys.acl.version
         self._key_at: OrderedDict[str, bytes] = OrderedDict()
         self.seen: dict[str, str] = {}
         """For each member that has been linked, the newest key in the list at that time."""
         self.error = ""
         """The reason why the keys cannot be read, or "". No new peer is admitted meanwhile."""
-        cluster.members.on_any_peer(peer_messages.AclUpdate, self.on_key_list)
-        cluster.node.loop.call_every(SWEEP_S, self.tick)
+        self._local.members.on_any_peer(peer_messages.AclUpdate, self.on_key_list)
 
     # -- distribution ----------------------------------------------------------------------------
 
@@ -76,13 +75,13 @@ class KeyListSharing:
         self._sent_version = keys.acl.version
         listed = {key.member for key in keys.acl.keys}
         self.seen = {member: key for member, key in self.seen.items() if member in listed}
-        for member in list(self._members.values()):
+        for member in list(self._local.members.values()):
             self.send_to(member)
 
     def send_to(self, member: Member) -> None:
         """Send the list to a member if it is a client or a gateway."""
         keys = self._keys
-        if keys is None or not keys.is_authority or self._role is not Role.NODE:
+        if keys is None or not keys.is_authority or self._local.role is not Role.NODE:
             return
         self.seen[keys.member_of(member.key)] = keys.acl.keys[-1].public.decode()
         if member.role is Role.NODE:
@@ -90,7 +89,7 @@ class KeyListSharing:
         roster = keys.acl
         if keys.role_of(member.key, retired=True) is not Role.NODE:
             roster = roster.visible_to(keys.member_of(member.key))
-        self._members.send(member.node, peer_messages.AclUpdate(roster.to_plain()))
+        self._local.members.send(member.node, peer_messages.AclUpdate(roster.to_plain()))
 
     def on_key_list(self, sender: Sender, message: peer_messages.AclUpdate) -> None:
         """Handle ACL_UPDATE: accept the list if it is newer.
@@ -100,7 +99,7 @@ class KeyListSharing:
         """
         keys = self._keys
         is_authority = self.is_authority(sender.key)
-        if keys is None or (not is_authority and self._role is Role.NODE):
+        if keys is None or (not is_authority and self._local.role is Role.NODE):
             raise BreachError("ACL_UPDATE from a peer that may not change the list of keys")
         if self._key_role is not Role.NODE and Role.NODE in keys.roles:
             return  # A full node shares this key directory and keeps the complete list there.
@@ -128,7 +127,7 @@ class KeyListSharing:
             self.error = str(error)
         else:
             self.error = ""
-        self._members.links.tick()
+        self._local.members.links.tick()
 
     # -- expected keys ---------------------------------------------------------------------------
 
@@ -139,7 +138,7 @@ class KeyListSharing:
             self._key_at[address] = key
             if len(self._key_at) > _ADDRESSES_MAX:
                 knobs.reached("_ADDRESSES_MAX")
-                in_use = {address, *(row.address for row in self._membership.living.values())}
+                in_use = {address, *(row.address for row in self._local.membership.living.values())}
                 oldest = next((each for each in self._key_at if each not in in_use), None)
                 if oldest is not None:
                     del self._key_at[oldest]

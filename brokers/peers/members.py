@@ -1,20 +1,23 @@
 """The nodes that this node has a link to, with messages and requests in both directions.
 
 A message leaves at the end of the iteration unless the borrow barrier holds it back
-(brokers/objects/borrow_barrier.py). A node whose link overflows is added to ``overflowed``, and
+(borrow_barrier.py). A node whose link overflows is added to ``overflowed``, and
 brokers/cluster.py then treats it as lost.
 """
 
 from __future__ import annotations
 
+import logging
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, TypeVar
 
 from msgspec import Struct
 
-from zray.errors import ClusterError
+from zray.errors import ClusterError, ZrayError
 from zray.protocol import knobs
 from zray.protocol.codec import encode, kinds_of
 from zray.protocol.ids import NodeId, node_of
@@ -31,12 +34,16 @@ from zray.protocol.peer_messages import (
 from zray.protocol.roles import Role
 
 from ..processes.requests import PendingRequests
+from .borrow_barrier import BorrowBarrier
 
 if TYPE_CHECKING:
+    from zray.net.peer_links import PeerLinks
     from zray.net.peer_router import Payload, Sender
 
-    from ..cluster import Cluster
+    from ..processes.loop import Loop
+    from .membership import Membership
 
+_log = logging.getLogger(__name__)
 
 _WORK = Lane.WORK
 _CONGESTED_MESSAGES = knobs.waits(100)
@@ -85,12 +92,24 @@ class LostNode(Struct):
     """The number of full nodes among the members just before the loss."""
 
 
+@dataclass(eq=False)
 class Members(dict[NodeId, Member]):
     """The linked nodes, by node id."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        super().__init__()
-        self._cluster, self._loop, self.links = cluster, cluster.node.loop, cluster.links
+    _loop: Loop
+    links: PeerLinks
+    _membership: Membership
+    flush_refs: Callable[[], None]
+    """Sends the pending ADD_REF and STORED_AT messages, which precede any work."""
+    buffer: Callable[[NodeId, bytes, tuple[Payload, ...]], bool]
+    """Keeps a message for a node that has no link yet, or returns False if it was lost."""
+
+    def __post_init__(self) -> None:
+        self.barrier = BorrowBarrier()
+        self.losses: Counter[bytes] = Counter()
+        """The number of times that the link to each node was lost. It is sent in LINK_HELLO."""
+        self.refused = 0
+        """The number of rejected messages from other nodes."""
         self.joining: dict[bytes, str] = {}
         """The address of each link whose handshake has not completed."""
         self.overflowed: set[NodeId] = set()
@@ -111,6 +130,11 @@ class Members(dict[NodeId, Member]):
         """Return the recent minimum round trip to a node, or 0 if none has been measured."""
         member = self.get(node)
         return 0.0 if member is None else self.links.round_trip_s(member.link)
+
+    def has_left(self, peer: bytes) -> bool:
+        """Return whether a peer was a member. The end of a link may overtake its last messages."""
+        was_member = peer in self.losses or self._membership.is_dead(peer)
+        return was_member and peer not in self
 
     # -- handlers, which dispatch.py calls -------------------------------------------------------
 
@@ -143,7 +167,7 @@ class Members(dict[NodeId, Member]):
             try:
                 reply = await handler(peer, message)
             except Exception as error:  # The requester may be waiting without a timeout.
-                self._cluster.refuse(peer, error)
+                self.refuse(peer, error)
                 reply = Refused(error=ascii(error))
             reply.request = message.request
             if peer in self:
@@ -153,6 +177,13 @@ class Members(dict[NodeId, Member]):
 
     def _on_reply(self, peer: NodeId, reply: Reply) -> None:
         self.requests.on_reply(peer, reply.request, reply)
+
+    def refuse(self, peer: bytes, error: Exception) -> None:
+        """Count and log a message of another node whose handler has failed."""
+        self.refused += 1
+        if self.refused < 100:
+            bug = None if isinstance(error, ZrayError) else error
+            _log.warning(f"refused a message of node {peer.hex()}: {error!r}", exc_info=bug)
 
     # -- sending ---------------------------------------------------------------------------------
 
@@ -179,7 +210,7 @@ class Members(dict[NodeId, Member]):
 
     def fence(self, sender: bytes) -> None:
         """Make all later messages follow those that have been sent for a process so far."""
-        barrier = self._cluster.remote_objects.barrier
+        barrier = self.barrier
         if self.links.has_backlog or barrier.waiting_bytes:
             for node, member in self.items():
                 self.links.fence(member.link, sender)
@@ -231,7 +262,12 @@ class Members(dict[NodeId, Member]):
     ) -> bool:
         """Send a packed message, after earlier references have been counted by their owner
         nodes."""
-        if self._cluster.remote_objects.admit(node, header, payloads, sender):
+        self.flush_refs()
+        if self.barrier.is_open or self.barrier.admit(
+            node,
+            partial(self.deliver, node, header, payloads, sender=sender),
+            len(header) + sum(map(len, payloads)),
+        ):
             return self.deliver(node, header, payloads, _WORK, flush_by, sender)
         return True
 
@@ -247,7 +283,7 @@ class Members(dict[NodeId, Member]):
         """Send past the barrier, or buffer the message if the node has no link yet."""
         member = self.get(node)
         if member is None:
-            return self._cluster.remote_objects.buffer_until_joined(node, header, tuple(payloads))
+            return self.buffer(node, header, tuple(payloads))
         sent = self.links.send(member.link, header, payloads, lane, flush_by, sender)
         if not sent:
             self.mark_overflowed(node)
@@ -274,3 +310,15 @@ class Members(dict[NodeId, Member]):
         else:
             return False
         return True
+
+
+class LocalNode(Struct, frozen=True):
+    """What every part of a cluster node may know of that node."""
+
+    node_id: NodeId
+    role: Role
+    loop: Loop
+    members: Members
+    """The nodes that it has a link to."""
+    membership: Membership
+    """The nodes that the GCS lists, and its own lease."""

@@ -10,12 +10,16 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
 
 from zray.errors import RemoteProtocolError, SecurityError
+from zray.net.peer_inbox import PeerInbox
 from zray.net.peer_router import Sender
 from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.codec import encode
+from zray.protocol.ids import NodeId
 from zray.protocol.link_packets import (
     is_outbound_only,
     outbound_only_address,
@@ -28,10 +32,9 @@ from zray.protocol.version import Release, own_release
 from ..processes.outcomes import error_outcome
 from .authorization import refused_calls
 from .gateway_calls import GatewayCalls
+from .members import LocalNode
+from .relay import Relays
 from .validation import RoleError
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
 
 _log = logging.getLogger(__name__)
 
@@ -45,12 +48,20 @@ _BANNED_MAX = knobs.rebuilds(1000)
 message."""
 
 
+@dataclass(eq=False)
 class Rejections:
     """The rejections that one node has sent and received."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._members, self._inbox = cluster, cluster.members, cluster.inbox
-        self._loop = cluster.node.loop
+    _local: LocalNode
+    _inbox: PeerInbox
+    _relays: Relays
+    cluster_version: Callable[[], int]
+    """Returns the version that a peer's release must support."""
+    on_banned: Callable[[NodeId, str], None]
+    """Gets a banned peer and the reason, and drops it as a member."""
+
+    def __post_init__(self) -> None:
+        self._members = self._local.members
         self.by_address: dict[str, str] = {}
         """The reason for the last rejection by each address that this node dials."""
         self.silent: set[str] = set()
@@ -103,10 +114,10 @@ class Rejections:
         why = self._banned.get((sender.peer, sender.key), "") or self._mismatch(details.release)
         if not why and not may_claim(sender.role, claimed):
             why = f"its key is that of a {sender.role}, and it comes as a {claimed}"
-        known = self._members.get(details.node) or self._cluster.membership.living.get(details.node)
+        known = self._members.get(details.node) or self._local.membership.living.get(details.node)
         if not why and known is not None and known.role is not claimed:
             why = f"its name is that of a {known.role}"
-        if not why and Role.NODE not in (claimed, self._cluster.role):
+        if not why and Role.NODE not in (claimed, self._local.role):
             why = self._refusal_of_driver(details)
         address = details.address
         if not why and is_outbound_only(address) and address != outbound_only_address(sender.peer):
@@ -118,7 +129,7 @@ class Rejections:
 
     def _refusal_of_driver(self, details: peer_messages.NodeDetails) -> str:
         """Return why this remote driver refuses a link to another one, or ""."""
-        if details.role is self._cluster.role is Role.GATEWAY:
+        if details.role is self._local.role is Role.GATEWAY:
             return "a gateway has no links to other gateways"
         is_own_name = details.bulk.name.startswith(details.node)
         return "" if is_own_name else "its name for transfers is that of another node"
@@ -130,7 +141,7 @@ class Rejections:
                 f"{theirs} cannot work with {own_release()}: install the same release on both, or"
                 " upgrade by one release at a time"
             )
-        return theirs.refusal(self._cluster.node.version.current)
+        return theirs.refusal(self.cluster_version())
 
     def read_other_version(self, sender: Sender, header: bytes) -> bool:
         """Handle the LINK_HELLO of a release without a common version. Return False for others."""
@@ -143,7 +154,7 @@ class Rejections:
             self.rejected_by_peer(str(details["answers"]).encode(), reason)
         else:
             self._send_rejection(sender, details, _MISMATCH.format(there=ours, here=theirs))
-            self._cluster.refuse(sender.peer, RemoteProtocolError(f"{sender.address}: {reason}"))
+            self._members.refuse(sender.peer, RemoteProtocolError(f"{sender.address}: {reason}"))
         return True
 
     def _send_rejection(self, sender: Sender, details: dict[str, Any], why: str) -> None:
@@ -158,12 +169,12 @@ class Rejections:
                 knobs.reached("_REJECTION_LINKS_MAX")
             return
         self._rejection_links.add(link)
-        self._loop.spawn(self._close_later(link))
+        self._local.loop.spawn(self._close_later(link))
         self._members.links.dealers.connect(link, address, [sender.key] if sender.key else [])
         self._members.links.dealers.send(link, version_rejection(why, str(details["to"])))
 
     async def _close_later(self, link: bytes) -> None:
-        await self._loop.sleep(_REJECTION_LINK_S)
+        await self._local.loop.sleep(_REJECTION_LINK_S)
         self._rejection_links.remove(link)
         self._members.links.dealers.drop(link)
 
@@ -179,7 +190,7 @@ class Rejections:
         while len(self._banned) > _BANNED_MAX:
             knobs.reached("_BANNED_MAX")
             self._banned.popitem(last=False)
-        self._cluster.node_lost(sender.peer, f"it was shut out: {reason}")
+        self.on_banned(sender.peer, f"it was shut out: {reason}")
         self._inbox.refuse(sender, "shut out")
 
     def is_banned(self, node: bytes) -> bool:
@@ -210,5 +221,5 @@ class Rejections:
         )
         outcomes = [error_outcome(error)] * len(refused.numbers)
         replies = encode(messages.Replies(refused.numbers, outcomes, True))
-        self._cluster.relays.send(source, [replies], destination)
+        self._relays.send(source, [replies], destination)
         return True

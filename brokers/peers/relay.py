@@ -16,7 +16,8 @@ would delay all callers of an actor, so the node first has it park the calls fro
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from zray.errors import RemoteProtocolError
@@ -32,8 +33,7 @@ from zray.protocol.packing import packb
 from zray.protocol.relay import check_envelope, open_forward
 from zray.protocol.roles import Role
 
-from ..processes.loop import SWEEP_S
-from ..processes.registry import Process
+from ..processes.registry import Process, Processes
 from .authorization import check_sources
 from .backpressure import HIGH_WATER_BYTES, Backpressure
 from .fan_in import FanIn
@@ -41,7 +41,10 @@ from .lineage_barrier import LineageBarrier
 from .validation import BreachError
 
 if TYPE_CHECKING:
-    from ..cluster import Cluster
+    from zray.net.relay_sender import RelaySender
+
+    from ..processes.sender import ProcessSender
+    from .members import LocalNode
 
 
 _ENVELOPES_MAX = knobs.waits(256, tiny=1)
@@ -70,23 +73,29 @@ Outgoing = tuple[Process, list[Payload], NodeId | None]
 """A process's FORWARDs; or its report as a granted worker, with the requester to send it to."""
 
 
+@dataclass(eq=False)
 class Relays:
-    """Relays envelopes in both directions.
+    """Relays envelopes in both directions."""
 
-    Args:
-        end: called with a local process whose incoming backlog exceeds the limit.
-    """
+    _local: LocalNode
+    _processes: Processes
+    _sender: ProcessSender
+    _deliveries: RelaySender
+    """The streams to the local processes."""
+    requester_of: Callable[[ProcessId], NodeId | None]
+    """Returns the node to which a local worker is granted, or None."""
+    admit_from_gateway: Callable[[NodeId, list[Payload]], Iterable[Payload]]
+    """Returns those of a gateway's envelopes that may be delivered."""
+    refuse: Callable[[Process, Exception], None]
+    """Gets a local process and the error of its malformed envelope."""
+    end: Callable[[ProcessId], None]
+    """Called with a local process whose incoming backlog exceeds the limit."""
 
-    def __init__(self, cluster: Cluster, end: Callable[[ProcessId], None]) -> None:
-        node = cluster.node
-        self._cluster, self._members, self._deliveries = (
-            cluster,
-            cluster.members,
-            cluster.deliveries,
-        )
-        self._node, self._processes, self._loop = node.node_id, node.processes, node.loop
+    def __post_init__(self) -> None:
+        self._loop = self._local.loop
+        self._members = self._local.members
         self.backpressure = Backpressure(
-            self._deliveries.backlog_bytes, self._send_flow_control, end
+            self._deliveries.backlog_bytes, self._send_flow_control, self.end
         )
         self.lineage_barrier: LineageBarrier[Outgoing] = LineageBarrier()
         """Holds messages back until the lineage of their references is replicated."""
@@ -100,14 +109,10 @@ class Relays:
         self._cancels: dict[NodeId, dict[bytes, None]] = {}
         """The envelopes of the CANCEL_REQUESTs that each node has not acknowledged, in order.
         They name the tasks of that node, and go with its reply or its lease."""
-        node.loop.call_every(SWEEP_S, self._drop_orphaned_cancels)
-        cluster.members.on(peer_messages.Relay, self._on_relay)
-        node.loop.call_every(SWEEP_S, self._deliveries.retry)
+        self._members.on(peer_messages.Relay, self._on_relay)
 
     def filter_forwards(self, process: Process, calls: Sequence[Payload]) -> Iterator[bytes]:
         """Relay the FORWARDs among a process's RPCs and yield the others, keeping their order."""
-        if (output := self._cluster.node.log_forwarder).unsent:
-            output.flush()  # The printed lines of a call precede its result.
         forwards: list[Payload] = []
         for packed in calls:
             if packed[:2] == relay.FORWARD:
@@ -130,9 +135,8 @@ class Relays:
 
         Both may wait for those of other workers, so that the requester wakes once for several.
         """
-        node, worker = self._cluster.node, process.process_id
-        lease = node.scheduler.remote_grants.leases.get(worker)
-        if lease is None or worker in self.lineage_barrier.awaited_round:
+        requester = self.requester_of(process.process_id)
+        if requester is None or process.process_id in self.lineage_barrier.awaited_round:
             return False
         try:
             slack_us = min(_REPORTS.decode(packed).slack_us, REPORT_DELAY_MAX_US)
@@ -140,7 +144,7 @@ class Relays:
             return False  # The general path refuses it.
         flush_by = self._loop.now + slack_us / 1e6
         self.send_now((process, results, None), flush_by)
-        self.send_now((process, [packed], lease.requester), flush_by)
+        self.send_now((process, [packed], requester), flush_by)
         return True
 
     def forward(self, process: Process, calls: list[Payload]) -> None:
@@ -185,16 +189,13 @@ class Relays:
             try:
                 node, envelope = open_forward(packed, process.process_id)
             except RemoteProtocolError as error:
-                self._cluster.node.refuse(process, error)
+                self.refuse(process, error)
             else:
                 by_node.setdefault(node, []).append(envelope)
         for node, sealed in by_node.items():
             if process.process_id in self._fan_in.awaited:
                 flush_by = min([self._reply_due_at(process, each) for each in sealed])
-            if (
-                self._members.links.has_backlog
-                or self._cluster.remote_objects.barrier.waiting_bytes
-            ):
+            if self._members.links.has_backlog or self._members.barrier.waiting_bytes:
                 self._apply_backpressure(process, node, sealed)
             self._send_envelopes(node, sealed, flush_by, process.process_id)
             if _CANCEL in map(relay.kind_of, sealed):
@@ -222,14 +223,16 @@ class Relays:
     def node_joined(self, node: NodeId) -> None:
         """Resend the cancels that an earlier link may have lost."""
         if cancels := [*self._cancels.get(node, ())]:
-            if self._cluster.losses[node]:  # The messages for a first link were buffered.
+            if self._members.losses[node]:  # The messages for a first link were buffered.
                 self._send_envelopes(node, cancels)
             self._loop.spawn(self._confirm_cancels(node, cancels))
 
-    def _drop_orphaned_cancels(self) -> None:
+    def tick(self) -> None:
+        """Drop the cancels for nodes that are gone, and retry the deliveries."""
         for node in [*self._cancels]:
-            if node not in self._members and node not in self._cluster.membership.living:
+            if node not in self._members and node not in self._local.membership.living:
                 del self._cancels[node]
+        self._deliveries.retry()
 
     # -- backpressure ----------------------------------------------------------------------------
 
@@ -239,11 +242,11 @@ class Relays:
             return
         self._parking.add((process, node))
         self._loop.is_dirty = True  # Only a full iteration sees the new timer.
-        self._cluster.node.sender.notify(process, messages.LinkBacklog(node, is_behind=True))
+        self._sender.notify(process, messages.LinkBacklog(node, is_behind=True))
         while self._queued_bytes(node) > _PAUSE_BYTES // 4:
             await self._loop.sleep(_PARKED_POLL_S)
         self._parking.remove((process, node))
-        self._cluster.node.sender.notify(process, messages.LinkBacklog(node, is_behind=False))
+        self._sender.notify(process, messages.LinkBacklog(node, is_behind=False))
 
     def _apply_backpressure(self, process: Process, node: NodeId, sealed: list[Payload]) -> None:
         """Pause a sender that fills its link, so that a burst does not overflow the link."""
@@ -252,7 +255,7 @@ class Relays:
         links = self._members.links
         nbytes = sum(map(len, sealed))
         queued_bytes = self._queued_bytes(node)
-        held_bytes = self._cluster.remote_objects.barrier.waiting_bytes.get(node, 0)
+        held_bytes = self._members.barrier.waiting_bytes.get(node, 0)
         ahead_bytes = held_bytes + links.bytes_ahead(member.link, process.process_id)
         # The turn of a light sender comes soon, however much the others have queued.
         is_heavy = ahead_bytes + nbytes > _PAUSE_BYTES // 16
@@ -275,7 +278,7 @@ class Relays:
         member = self._members.get(node)
         if member is None:
             return 0
-        held_bytes = self._cluster.remote_objects.barrier.waiting_bytes.get(node, 0)
+        held_bytes = self._members.barrier.waiting_bytes.get(node, 0)
         return held_bytes + self._members.links.queued(member.link)[1]
 
     def resume(self) -> list[Process]:
@@ -318,7 +321,7 @@ class Relays:
             parts: the header and the payloads.
             source: a local process on whose behalf the node sends, or None for the node itself.
         """
-        sealed = relay.seal(destination, source or self._node, parts)
+        sealed = relay.seal(destination, source or self._local.node_id, parts)
         return self._send_envelopes(node_of(destination), sealed, sender=source or b"")
 
     def _send_envelopes(
@@ -337,7 +340,7 @@ class Relays:
         if role is not Role.NODE:
             check_sources(role, peer, envelopes)
         if role is Role.GATEWAY:
-            envelopes = [*self._cluster.rejections.gateways.admit(peer, envelopes)]
+            envelopes = [*self.admit_from_gateway(peer, envelopes)]
         self.deliver(peer, envelopes)
 
     def deliver(self, peer: NodeId, sealed: Sequence[Payload]) -> None:

@@ -38,6 +38,10 @@ class Successors:
     def forget(self, dead_node: NodeId) -> None:
         self._announced.pop(dead_node, None)
 
+    def has_live_owner(self, node: NodeId) -> bool:
+        """Return whether a lost node may come back, or has or may get a successor."""
+        return self._membership.has_live_owner(node, self._head())
+
     def owner_node_of(self, any_id: bytes) -> NodeId | None:
         """Return the node to ask about an id: b"" if there is none, and None if it is not known
         yet.
@@ -50,4 +54,4 @@ class Successors:
             return owner_node if self._announced.get(original) == owner_node else None
         if owner_node in self._linked:
             return owner_node if self._announced.get(original) == owner_node else None
-        return None if self._membership.has_live_owner(original, self._head()) else b""
+        return None if self.has_live_owner(original) else b""

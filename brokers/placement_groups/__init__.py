@@ -6,7 +6,6 @@ standalone node keeps that table in memory and runs the same code. Tasks and act
 bundle through brokers/resources/bundles.py.
 
 Files (P = pure state machine, S = does I/O):
-    manager.py               S  handles client requests and drives the other modules
     reservations.py          P  the participant side of two-phase commit: this node's bundles
     coordinator_election.py  S  elects the coordinator, and carries out its commands
     coordinator.py           P  the coordinator side of two-phase commit

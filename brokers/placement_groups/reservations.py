@@ -6,7 +6,7 @@ has been ready, and it is never released while work runs in it.
 
 A prepared bundle is never released on a timeout, because the coordinator may already have decided
 to commit. The node asks the current coordinator instead. If no coordinator can decide the attempt
-any more, manager.py settles it from the table.
+any more, brokers/handlers/placement_groups.py settles it from the table.
 """
 
 from __future__ import annotations

@@ -21,8 +21,5 @@ Files (P = pure state machine, S = does I/O):
     exit_status.py     S  reads the exit status of drivers
     handshake.py       S  accepts new connections and validates their HELLO
     outcomes.py        S  serializes errors that arise in the node
-    log_forwarding.py  S  forwards worker output to drivers, and folds repeated lines
-    output_window.py   P  the flow control of printed lines on a peer link
-    remote_output.py   S  sends printed lines to the nodes of their drivers
     log_rotation.py    S  bounds the size of a long-running node's log files
 """

@@ -7,42 +7,40 @@ import logging
 import os
 import shutil
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 from zray import errors
 from zray.protocol.detached_jobs import FILES_DIRECTORY, MARKS_DIRECTORY, NAMESPACE, RECORD_PREFIX
 
-from .loop import SWEEP_S
-
-if TYPE_CHECKING:
-    from ..node import Node
+from .loop import SWEEP_S, Loop
 
 _log = logging.getLogger(__name__)
 
 _CHECK_S = 5.0
 
 
-async def collect_job_files(node: Node) -> None:
+async def collect_job_files(
+    loop: Loop, directory: str, kv: Callable[[str, list[Any]], Awaitable[Any]]
+) -> None:
     """Run for the life of the node. Any node may prune a record, also while this one is down."""
     while True:
-        await node.loop.sleep(_CHECK_S)
+        await loop.sleep(_CHECK_S)
         try:
-            job_ids = os.listdir(os.path.join(node.directory, MARKS_DIRECTORY))
-            keys = (
-                await node.shared_tables.kv("keys", [NAMESPACE, RECORD_PREFIX]) if job_ids else ()
-            )
+            job_ids = os.listdir(os.path.join(directory, MARKS_DIRECTORY))
+            keys = await kv("keys", [NAMESPACE, RECORD_PREFIX]) if job_ids else ()
         except (OSError, errors.GcsError):
             continue  # No job has left files here, or the next check reads again.
         kept = {os.fsdecode(key.removeprefix(RECORD_PREFIX)) for key in keys}
         for job_id in sorted(set(job_ids) - kept):
             # A large tree would block the event loop.
-            thread = threading.Thread(target=_delete, args=(node.directory, job_id), daemon=True)
+            thread = threading.Thread(target=_delete, args=(directory, job_id), daemon=True)
             try:
                 thread.start()
             except RuntimeError:
                 break  # The node has reached its limit of threads. The next check tries again.
             while thread.is_alive():
-                await node.loop.sleep(SWEEP_S / 10)
+                await loop.sleep(SWEEP_S / 10)
 
 
 def _delete(directory: str, job_id: str) -> None:

@@ -1,41 +1,66 @@
 """Sends a node's messages to processes: by transport, by control channel, or as RPC replies.
 
-Messages for other nodes and their processes go through the Cluster. Sending never blocks: data
+Messages for other nodes and their processes go to a callback. Sending never blocks: data
 that the kernel does not accept is sent when the socket becomes writable.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
 
 from zray import errors
+from zray.net.node_sockets import ProcessDealers
 from zray.net.poller import READABLE, WRITABLE
 from zray.net.unix_stream import Channel
 from zray.protocol import knobs, messages
 from zray.protocol.codec import Message, encode
-from zray.protocol.ids import ProcessId, node_of
+from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import CONTROL_BACKLOG_BYTES_MAX
 from zray.serialization.exceptions import encode_exception
 
-from .registry import Process
+from .loop import Loop
+from .registry import Process, Processes
 
-if TYPE_CHECKING:
-    from ..node import Node
+_SendRemote = Callable[[bytes, bytes, tuple[bytes, ...], float], bool]
+"""Takes a node or a remote process, a header, the payloads, and the time to send by."""
 
 
+@dataclass(eq=False)
 class ProcessSender:
     """Routes the messages of one node to processes."""
 
-    def __init__(self, node: Node) -> None:
-        self._node, self._peers, self._processes = node, node.peers, node.processes
+    _node_id: NodeId
+    _loop: Loop
+    _processes: Processes
+    _peers: ProcessDealers
+    on_own_states: Callable[[messages.ActorState], None]
+    """Gets the ACTOR_STATE messages for the node itself, which also watches actors."""
+
+    def __post_init__(self) -> None:
+        self._remote_workers: Mapping[ProcessId, Process] = {}
+        self._send_remote: _SendRemote | None = None
+        self._flush_relayed: Callable[[], None] = lambda: None
+        """Keeps the node's own message, such as a notice of a death, behind relayed results."""
+
+    def join(
+        self,
+        remote_workers: Mapping[ProcessId, Process],
+        send_remote: _SendRemote,
+        flush_relayed: Callable[[], None],
+    ) -> None:
+        self._remote_workers = remote_workers
+        self._send_remote = send_remote
+        self._flush_relayed = flush_relayed
 
     def process_of(self, process_id: ProcessId) -> Process | None:
         """Return a local process or a leased remote worker."""
-        process = self._processes.by_id.get(process_id)
-        if process is None and self._node.cluster is not None:
-            return self._node.cluster.remote_workers.get(process_id)
-        return process
+        return self._processes.by_id.get(process_id) or self._remote_workers.get(process_id)
+
+    def pid_of(self, process_id: ProcessId) -> int:
+        process = self.process_of(process_id)
+        return 0 if process is None else process.pid
 
     def send(
         self,
@@ -49,13 +74,12 @@ class ProcessSender:
 
         A message for a remote worker may wait for others until `send_by`.
         """
-        if type(message) is messages.ActorState and peer == self._node.node_id:
-            self._node.restart_pins.on_states(message.states)
-            self._node.handovers.on_states(message.states)
+        if type(message) is messages.ActorState and peer == self._node_id:
+            self.on_own_states(message)
             return
         header = encode(message)
-        if self._node.cluster is not None and node_of(peer) != self._node.node_id:
-            self._node.cluster.to_process(peer, header, payloads, send_by)
+        if self._send_remote is not None and node_of(peer) != self._node_id:
+            self._send_remote(peer, header, payloads, send_by)
         else:
             self.send_packed(peer, header, payloads)
 
@@ -100,13 +124,8 @@ class ProcessSender:
             reply = encode(messages.RpcReply(encode_exception(size_error, where="node"), None))
         self._queue(process.rpc_stream, reply)
 
-    def _flush_relayed(self) -> None:
-        """Keep the node's own message, such as a notice of a death, behind relayed results."""
-        if self._node.cluster is not None:
-            self._node.cluster.relays.flush_deliveries()
-
     def _queue(self, stream: Channel, packed: bytes) -> None:
         self._flush_relayed()
         stream.queue(packed)
         if stream.outbound_bytes:  # The node's handler of the stream writes the rest.
-            self._node.loop.modify(stream.fileno(), READABLE | WRITABLE)
+            self._loop.modify(stream.fileno(), READABLE | WRITABLE)

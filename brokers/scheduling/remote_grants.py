@@ -214,6 +214,10 @@ class RemoteGrants:
             GrantWorker(pending.requester, pending.number, worker, grant.gpu_ids)
         )
 
+    def requester_of(self, worker: bytes) -> bytes | None:
+        lease = self.leases.get(worker)
+        return None if lease is None else lease.requester
+
     def set_draining(self, *, draining: bool) -> None:
         """Start or cancel draining. After a cancellation, queued work may run here again."""
         self._state.is_draining = draining

@@ -106,7 +106,7 @@ def event_totals(node: Node) -> Totals:
         refused = totals["connections"] = cluster.inbox.refused.copy()
         del refused["handshake broken off"]
         del refused["handshake refused"]  # A valid peer tries the key of each node in turn.
-        totals["messages"] = Counter(all=cluster.refused)
+        totals["messages"] = Counter(all=cluster.members.refused)
         bans = cluster.rejections.rows()
         totals["bans"] = Counter(f"{each['node']} is shut out: {each['reason']}" for each in bans)
         if cluster.gcs_proxy is not None:

@@ -127,7 +127,8 @@ async def _run(node: Node, request: _Request) -> Any:
     marks, token = node.backup_marks, request.token
     match request.step:
         case "prepare":
-            await marks.prepare()
+            if (claims := node.revival.claims) is not None:
+                await claims.repair_unopened()
         case "hold":
             return [*marks.hold(token)]
         case "mark":

@@ -182,7 +182,7 @@ def _cluster(node: Node, _arguments: dict[str, Any]) -> dict[str, Any] | None:
         "security": _security(cluster),
         "transfers": cluster.remote_objects.statistics(),
         "lineage": cluster.lineage.statistics(),
-        "successor": gcs.successor_registration.successor.hex(),
+        "successor": cluster.successor_registration.successor.hex(),
         "resources": _resources(node, {}),
     }
 
@@ -223,7 +223,7 @@ def _security(cluster: Cluster) -> dict[str, Any]:
         "unreadable_keys": cluster.key_list_sharing.error,
         "refused_connections": dict(cluster.inbox.refused),
         "refused_bulk_connections": cluster.remote_objects.bulk.refused_connections,
-        "refused_messages": cluster.refused,
+        "refused_messages": cluster.members.refused,
         "shut_out": cluster.rejections.rows(),
     }
 

@@ -20,10 +20,11 @@ from zray.brokers.failover import object_recovery
 from zray.brokers.handlers.commands import perform_objects
 from zray.brokers.objects.allocator import Extent
 from zray.brokers.objects.directory import ObjectDirectory
+from zray.brokers.objects.ownership_transfer import OwnershipTransfer
 from zray.brokers.objects.remote_objects import RemoteObjects
 from zray.brokers.peers.deferred_messages import DeferredMessages
-from zray.brokers.peers.dispatch import handle
-from zray.brokers.peers.members import Member, Members
+from zray.brokers.peers.dispatch import Dispatcher
+from zray.brokers.peers.members import LocalNode, Member, Members
 from zray.brokers.peers.membership import Membership, NodeRow, TakeOver
 from zray.brokers.peers.relay import Relays
 from zray.brokers.peers.successors import Successors
@@ -171,26 +172,42 @@ class FakeCluster(Cluster):
         self.node = node  # type: ignore[assignment]
         links: Any = Links(world, node.node_id)
         self.links = links
-        self.members = Members(self)
         self.membership = Membership(node.node_id)
         self.membership.table_read([NodeRow(node.node_id, 1, "", alive=True)], 0.0)
-        self.refused = 0
-        bulk: Any = FakeTransferThread()
-        self.role, self.deliveries = Role.NODE, SimpleNamespace(backlog_bytes=None, retry=None)
-        self.remote_objects = RemoteObjects(self, bulk, "", partial(perform_objects, node))
-        self.draining = SimpleNamespace(leaves_first=lambda _node: False)
-        self.gcs_service = SimpleNamespace(head=bytes)
-        self.successors = Successors(self.membership, self.members, bytes)
-        self.actor_failover = SimpleNamespace(refresh_owners=lambda: None, successor=lambda: None)
-        finish = self.remote_objects.ownership_transfer.finish_failover
-        self.lineage_failover = SimpleNamespace(on_reports_complete=finish)
+        perform = partial(perform_objects, node)
+        self.members = Members(
+            *(node.loop, links, self.membership),
+            flush_refs=lambda: perform() if node.objects.commands else None,
+            buffer=lambda *message: self.remote_objects.buffer_until_joined(*message),
+        )
+        local = LocalNode(node.node_id, Role.NODE, node.loop, self.members, self.membership)
+        transfer = OwnershipTransfer(
+            local,
+            Successors(self.membership, self.members, bytes),
+            node.objects.ownership,
+            perform,
+            successor=lambda: None,
+            leaves_first=lambda _node: False,
+            on_announced=lambda: None,
+            on_reports_complete=lambda dead_nodes: transfer.finish_failover(dead_nodes),
+        )
+        self.remote_objects = RemoteObjects(
+            local, node.objects, node.store, transfer, FakeTransferThread(), perform, ""
+        )
         self.remote_workers = {}
-        self.relays = FakeRelay(self, None)
+        self.relays = FakeRelay(
+            *(local, node.processes, node.sender, SimpleNamespace(backlog_bytes=None)),
+            requester_of=None,
+            admit_from_gateway=None,
+            refuse=None,
+            end=None,
+        )
         self.journals = cast("Any", self)
         self.answered: list[tuple[bytes, int]] = []
         """Each actor, and the latest request whose objects are all replicated."""
         node.objects.replication.successor = lambda: min(self.members, default=None)
         self.deferred_messages = DeferredMessages(lambda _done: None)
+        self.dispatcher = Dispatcher(local, self.relays, None, self.deferred_messages, None)
         object_recovery.join(self)
 
     def objects_replicated(self, actor: bytes, question: int) -> None:
@@ -203,13 +220,12 @@ class FakeRelay(Relays):
 
     def deliver(self, peer: bytes, sealed: Sequence[Any]) -> None:
         """Deliver relayed messages to their destination processes."""
-        node = self._cluster.node
         for envelope in sealed:
             check_envelope(envelope, peer[:NODE_PREFIX_BYTES])
             result = Reassembly().add(bytes(envelope))
             assert result is not None, "a short message was fragmented"
             assert node_of(result[0]) == peer
-            node.processes[destination_of(envelope)].mailbox.append(unpackb(result[1]))
+            self._processes[destination_of(envelope)].mailbox.append(unpackb(result[1]))
 
 
 class Process:
@@ -332,8 +348,8 @@ class NodesWorld:
         header, payloads = waiting.popleft()
         if receiver not in self.dead:
             cluster = self.nodes[receiver].cluster
-            handle(cluster, Sender(source, Role.NODE, b"", "", b""), header, [*payloads])
-            assert not cluster.refused
+            cluster.dispatcher.handle(Sender(source, Role.NODE, b"", "", b""), header, [*payloads])
+            assert not cluster.members.refused
         return True
 
     def read(self, identity: bytes) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -50,8 +50,9 @@ class World(dict[bytes, Any]):
         self.stopping = None
         node = Mock(node_id=OWN, loop=self, scheduler=self.scheduler, processes=self.processes)
         node.actor_manager = self.manager
-        node.planned_stops = PlannedStops(node)
-        node.revival.claims = None
+        node.planned_stops = PlannedStops(
+            OWN, self, node.sender, self.scheduler.remote_grants, self.manager, AsyncMock()
+        )
         node.handovers.kept.count = 0
         cluster = Mock(node=node, members=self, remote_objects=self)
         cluster.journal_copies.other_copies = lambda: self.copies

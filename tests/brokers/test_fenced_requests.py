@@ -16,7 +16,7 @@ def test_a_fenced_node_answers_with_node_died_error() -> None:
     answers: list[bytes] = []
     calls = SimpleNamespace(queue=answers.append, outbound_bytes=0)
     driver: Any = SimpleNamespace(process_id=DRIVER, rpc_stream=calls)
-    post = ProcessSender(Mock())
+    post = ProcessSender(NODE, Mock(), Mock(), Mock(), Mock())
     post.reply(driver, None, GcsFencedError("end its actors and join again"))
     (answer,) = answers
     assert b"NodeDiedError" in answer

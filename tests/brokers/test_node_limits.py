@@ -32,20 +32,24 @@ def test_ended_jobs_are_remembered_until_every_living_node_has_a_link():
 
 @pytest.mark.reaches("brokers.cluster._LOST_NODES_MAX", 1)
 def test_status_keeps_the_latest_loss_and_the_count_of_all():
-    cluster = MagicMock(lost_nodes=deque(maxlen=1), losses=Counter())
+    cluster = MagicMock(lost_nodes=deque(maxlen=1))
+    cluster.members.losses = Counter()
     cluster.members.__contains__.return_value = True
     cluster.members.pop.return_value = Mock(role=Role.NODE, streams=[])
     for reason in ("first", "second"):
         Cluster.node_lost(cluster, OTHER, reason)
-    assert ([each.reason for each in cluster.lost_nodes], cluster.losses[OTHER]) == (["second"], 2)
+    assert ([each.reason for each in cluster.lost_nodes], cluster.members.losses[OTHER]) == (
+        ["second"],
+        2,
+    )
 
 
 @pytest.mark.reaches("brokers.cluster._BATCH_BYTES", 1)
-def test_peer_messages_beyond_a_batch_wait_for_the_next_iteration(monkeypatch):
+def test_peer_messages_beyond_a_batch_wait_for_the_next_iteration():
     cluster, handled = Mock(_has_handshakes=True), []
     cluster.inbox.departed = []
     cluster.inbox.receive.side_effect = [(OTHER, b"one", []), (OTHER, b"two", []), None]
-    monkeypatch.setattr("zray.brokers.cluster.handle", lambda *call: handled.append(call[2]))
+    cluster.dispatcher.handle = lambda *call: handled.append(call[1])
     for expected in (([b"one"], True), ([b"one", b"two"], True)):
         Cluster._take_messages(cluster)
         assert (handled, cluster.has_more) == expected

@@ -52,15 +52,16 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         *("zray.demo*", "zray.alias.*"),
     ),
 )
-# The packages of zray.brokers, highest first. Each may import only later ones. The top-level
-# modules of zray.brokers connect them, and may import all.
+# The top layer of zray.brokers: these packages and the top-level modules. Only it knows the node.
+TOP_PACKAGES = ("handlers", "failover", "state_api")
+# The other packages, highest first. Each may import only later ones, even for types.
 PACKAGE_ORDER = (
-    *("state_api", "journals", "placement_groups", "actor_manager", "scheduling", "gcs_client"),
+    *("journals", "placement_groups", "gcs_client", "actor_manager", "scheduling", "code"),
     *("objects", "lineage", "telemetry", "peers", "gcs", "processes", "storage", "raft"),
     *("resources", "transfer"),
 )
-# The layers of zray.actors, lowest first. All its other modules are below them. Unlike the rules
-# above, this one also covers the imports for types.
+# The layers of zray.actors, lowest first. All its other modules are below them. This rule also
+# covers the imports for types.
 ACTOR_LAYERS = (
     ("methods",),
     ("recovery",),
@@ -217,9 +218,14 @@ def package_rank(module: str) -> int | None:
     return PACKAGE_ORDER.index(name) if name in PACKAGE_ORDER else -1
 
 
-def test_broker_packages_import_only_lower_packages():
+def test_every_broker_package_is_assigned_to_a_layer():
+    packages = {each.path.parent.name for each in python_files("brokers")} - {"brokers"}
+    assert packages == {*TOP_PACKAGES, *PACKAGE_ORDER}
+
+
+def test_broker_packages_import_only_lower_packages_even_for_types():
     result = set()
-    for each in imports():
+    for each in imports(with_types=True):
         here, there = package_rank(each.source.module), package_rank(each.target)
         if (
             here is not None

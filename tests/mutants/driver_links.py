@@ -46,7 +46,7 @@ DRIVER_LINKS = (
     Fault(
         "driver links: an owner without a row counts as dead",
         "brokers/actor_manager/subscriptions.py",
-        "self._membership.may_be_new_driver(node_of(actor))",
+        "self._local.membership.may_be_new_driver(node_of(actor))",
         "False",
         _SCENARIOS + "table_lags",
     ),

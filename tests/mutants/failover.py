@@ -219,7 +219,7 @@ HOMES = (
     Fault(
         "a kill returns before the successor has heard of it",
         "brokers/gcs_client/tables.py",
-        "self._cluster.actor_failover.after_replication(recorded)",
+        "self.after_replication(recorded)",
         "recorded()",
         "tests/sim/test_stale_successors.py::"
         "test_an_unnamed_actor_stays_dead_once_its_kill_has_returned",

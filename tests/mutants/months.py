@@ -33,7 +33,7 @@ MONTHS = (
     Fault(
         "months: shards stay on the old nodes",
         "brokers/actor_manager/shard_moves.py",
-        "        may_move = coordinator == self._own and not self._is_any_draining\n",
+        "        may_move = coordinator == self._local.node_id and not self.is_any_draining()\n",
         "        may_move = False\n",
         _SHARDS + "test_shards_spread_over_new_nodes_without_a_failed_call_or_a_restart",
     ),

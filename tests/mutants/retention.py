@@ -38,7 +38,7 @@ RETENTION = (
     ),
     Fault(
         "code: the entries of a revived actor are indexed before those that they name",
-        "brokers/journals/revival.py",
+        "brokers/failover/revival.py",
         "with_dependencies(stored, stored.get).items()",
         "reversed(stored.items())",
         _STORED + "test_a_durable_class_keeps_those_files_after_its_node_restarts",

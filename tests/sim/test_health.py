@@ -16,7 +16,7 @@ def problems(cluster, node):
 def test_an_event_is_a_problem_only_while_it_recurs(cluster):
     head = cluster.start()
     for _ in range(3):
-        head.cluster.refused += 1
+        head.cluster.members.refused += 1
         head.local_tables.write_failures += 1
         head.scheduler.oom_policy.kill_counts["hog"] += 1
         cluster.sleep(RECENT_S / 2)

@@ -26,4 +26,4 @@ def test_every_call_runs_once_and_gets_its_result(cluster, fault, directions):
             if directions != "to the actor":
                 getattr(cluster, fault)(host, remote)
         assert zray.get(positions) == zray.get(log.all.remote()) == list(range(40))
-    assert any(host.cluster.losses.values()) == (fault == "end_link")
+    assert any(host.cluster.members.losses.values()) == (fault == "end_link")

@@ -137,7 +137,7 @@ def test_the_link_survives_the_loss_of_its_forwarding_node(cluster, fault):
         }[fault]()
         assert zray.get(large, timeout=9) == bytes(LARGE)
         cluster.sleep(15)
-        assert owner.node_id not in user.cluster.losses
+        assert owner.node_id not in user.cluster.members.losses
         assert head.node_id in user.cluster.members
 
 

@@ -8,7 +8,7 @@ import pytest
 import zray
 from tests.sim.programs import Log, await_note, call, near, note, sleep
 from tests.sim.scenario import scenario
-from zray.brokers.processes.remote_output import RemoteOutput
+from zray.brokers.telemetry.remote_output import RemoteOutput
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -65,7 +65,7 @@ def test_a_group_reports_the_members_that_end_with_its_creators_node(cluster, ca
 
 def test_an_exiting_driver_hears_of_a_link_that_ends_before_its_last_lines():
     cluster = MagicMock()
-    cluster.node.loop.configure_mock(now=0.0, spawn=asyncio.ensure_future, sleep=asyncio.sleep)
+    cluster.loop.configure_mock(now=0.0, spawn=asyncio.ensure_future, sleep=asyncio.sleep)
     cluster.members.__contains__.return_value = True
     cluster.members.request.side_effect = zray.errors.ClusterError("the link has ended")
     output = RemoteOutput(cluster, MagicMock())

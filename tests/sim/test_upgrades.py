@@ -86,7 +86,7 @@ def test_the_state_outlives_the_owner_node(cluster):
     create(cluster, owner_node, node, max_restarts=1)
     successor = cluster.successor_of(owner_node)
     program, actor = begin_upgrade(cluster, head, owner_node)
-    replicas = successor.cluster.actor_failover.spec_replication
+    replicas = successor.cluster.spec_replication
     while replicas.replicas[owner_node.node_id][actor.actor].actor.incarnation == 0:
         cluster.sleep(0.001)
     cluster.kill(owner_node)

@@ -90,7 +90,9 @@ class TrafficRun:
             )
             send_traffic("driver", rng.random(), sinks, places)
             zray.get(remote)
-        assert not any(each.cluster.losses for each in cluster.nodes), "a node has lost another"
+        assert not any(each.cluster.members.losses for each in cluster.nodes), (
+            "a node has lost another"
+        )
 
     def _disturb(self, others: list[Any]) -> None:
         cluster, rng = self.cluster, self.rng

@@ -6,7 +6,7 @@ traces all of zray's own objects, as a conservative garbage collector does. It f
 and instances of zray's classes, and stops at the user's objects: their classes are loaded, and are
 uploaded again when they are sent.
 
-brokers/code/collector.py describes the whole cycle.
+brokers/handlers/code_collector.py describes the whole cycle.
 """
 
 from __future__ import annotations

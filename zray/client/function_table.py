@@ -1,7 +1,7 @@
 """Exports functions, classes, source text and archives to the GCS, and fetches them, by their hash.
 
-The GCS deletes an entry that nothing names (brokers/code/collector.py). It asks this process first,
-which then forgets the upload, so that a later use uploads the entry again.
+The GCS deletes an entry that nothing names (brokers/handlers/code_collector.py). It asks this
+process first, which then forgets the upload, so that a later use uploads the entry again.
 """
 
 from __future__ import annotations

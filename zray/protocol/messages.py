@@ -1445,7 +1445,7 @@ class EventsRequest(Control, tag=90):
 
 
 class CodeSearch(IntEnum):
-    """Which data a process scans for code IDs during a collection (brokers/code/collector.py)."""
+    """Which data a process scans for code IDs (brokers/handlers/code_collector.py)."""
 
     SPECS = 0
     VALUES = 1

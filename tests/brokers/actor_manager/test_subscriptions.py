@@ -32,11 +32,11 @@ class World(dict[bytes, Any]):
         """The successor of each unreachable owner node: b"" if there is none, None if unknown."""
         self.here: list[Any] = []
         self.on = Mock()
-        cluster = Mock(members=self, node=Mock(sender=post, processes=Processes()))
-        cluster.successors.owner_node_of = self._home
-        cluster.membership.may_be_new_driver.return_value = False
-        cluster.node.actor_manager.watch = lambda *watch: self.here.append(watch)
-        self.watchers = ActorSubscriptions(cluster)
+        local = Mock(members=self)
+        local.membership.may_be_new_driver.return_value = False
+        successors = Mock(owner_node_of=self._home)
+        manager = Mock(watch=lambda *watch: self.here.append(watch))
+        self.watchers = ActorSubscriptions(local, Processes(), post, successors, manager, Mock())
 
     def _home(self, actor: bytes) -> bytes | None:
         home = node_of(actor)

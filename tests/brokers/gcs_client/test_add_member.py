@@ -125,11 +125,8 @@ def test_a_head_whose_disk_was_damaged_at_startup_also_rejoins() -> None:
 def test_operator_commands_map_node_ids_to_voter_ids() -> None:
     leader = Leader({OTHER: THERE, OWN: HERE})
     told: list[tuple[bytes, bool]] = []
-    cluster = Mock()
-    cluster.gcs.session.call = leader.call
-    cluster.membership.living = {NODE: SimpleNamespace(address=HERE)}
-    cluster.gcs_service.request_replica = lambda *said: told.append(said)
-    questions, said = VoterAdmin(cluster), []
+    membership = Mock(living={NODE: SimpleNamespace(address=HERE)})
+    questions, said = VoterAdmin(membership, leader, lambda *said: told.append(said)), []
     (rows,) = outcome(questions.execute("remove", NODE))
     assert [(row["address"], row["role"]) for row in rows] == [("10.0.0.2:1", "leader")]
     outcome(questions.execute("lead", NODE), said)
@@ -154,7 +151,7 @@ def test_the_operator_sees_the_missing_quorum_before_the_admin_client_times_out(
     client = world.client(b"one")
     client.is_connected = False
     client.session.outage_reason = "10.0.0.2:1 is away"
-    admin, said = VoterAdmin(Mock(gcs=client)), []
+    admin, said = VoterAdmin(Mock(), client.session, Mock()), []
     outcome(admin.execute("list", None), said)
     world.passes(admin_client._TIMEOUT_S - 1)
     world.close()

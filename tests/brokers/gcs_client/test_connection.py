@@ -39,7 +39,7 @@ def test_a_heartbeat_passes_a_full_link_and_the_fragments_of_a_frame(waiting, fr
         _members=members,
         head=b"head",
         leader_tracker=SimpleNamespace(leader=LINK, own="tcp://own:1"),
-        _cluster=SimpleNamespace(gcs_proxy=None),
+        send_local=None,
         _fragments=deque(waiting),
     )
     assert GcsConnection._send_frame(connection, frame) is is_sent

@@ -36,12 +36,12 @@ def stream():
 
 @pytest.fixture
 def proxy(stream):
-    cluster, prober, links = Mock(), Mock(), Mock()
-    cluster.node.loop.now = 0.0
-    cluster.members.get.return_value = None
-    cluster.gcs_service.leader_tracker.voters = []
+    local, connection, prober, links = Mock(), Mock(), Mock(), Mock()
+    local.loop.now = 0.0
+    local.members.get.return_value = None
+    connection.leader_tracker.voters = []
     prober.take_dead.return_value = links.events.return_value = []
-    made = GcsProxy(cluster, Mock(starts=1), stream, prober, links)
+    made = GcsProxy(local, Mock(), connection, Mock(starts=1), stream, prober, links, Mock())
     made.serve()
     stream.sent.clear()
     return made

@@ -100,9 +100,9 @@ def test_messages_to_another_voter_take_the_fast_path_of_the_event_loop() -> Non
         has_message=lambda: bool(said),
         take_activity=lambda: (False, False),
     )
-    cluster = Mock(node=Mock(loop=loop))
-    cluster.gcs_service.leader_tracker.own = HERE
-    relay = GcsProxy(cluster, Mock(starts=1), peer, None, links)
+    local, connection = Mock(loop=loop), Mock()
+    connection.leader_tracker.own = HERE
+    relay = GcsProxy(local, Mock(), connection, Mock(starts=1), peer, None, links, Mock())
     said.append([b"voter", THERE.encode(), b"an entry"])
     relay._on_readable()
     assert [each[-1] for each in links.sent] == [b"an entry"]

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -22,7 +22,7 @@ from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs_client.function_table import RemoteFunctions
 from zray.brokers.gcs_client.tables import GcsTables
 from zray.brokers.lineage.local_tables import LocalTables
-from zray.brokers.peers.members import Members
+from zray.brokers.peers.members import LocalNode, Members
 from zray.brokers.peers.membership import Membership, NodeRow
 from zray.brokers.peers.successors import Successors
 from zray.brokers.processes.futures import Future
@@ -58,13 +58,19 @@ class Side:
         )
         self.node.actor_terminations = ActorTerminations(self.node.actor_manager)
         membership = Membership(node)
-        members: Any = Members(Mock(node=self.node))
+        members: Any = Members(self.node.loop, Mock(), membership, Mock(), Mock())
         members.send = self.send
-        cluster: Any = Mock(node=self.node, members=members, membership=membership)
-        self.cluster: Any = cluster
-        cluster.successors = Successors(membership, members, lambda: b"")
-        cluster.remote_actors = RemoteActors(cluster)
-        self.tables = cluster.gcs.tables = GcsTables(cluster, self.client.session)
+        self.cluster = local = LocalNode(node, Role.NODE, self.node.loop, members, membership)
+        actors = self.node.actor_manager, self.node.actor_terminations
+        successors = Successors(membership, members, lambda: b"")
+        self.remote_actors = RemoteActors(
+            local, successors, *actors, lambda actor: self.tables.wait_registered(actor)
+        )
+        self.tables = GcsTables(
+            *(local, self.node.processes, self.node.local_tables, *actors),
+            *(self.remote_actors, self.client.session),
+            after_replication=Mock(),
+        )
         self.others: dict[bytes, Side] = {}
         self.holds: list[bytes] = []
         """The actors that lookups have referenced, in order."""
@@ -243,7 +249,7 @@ def test_a_request_to_the_owner_node_waits_for_a_pending_registration(
 ) -> None:
     one, _two = sides
     actor = one.register("n")
-    incarnations = outcome(one.cluster.remote_actors.incarnations(A, actor))
+    incarnations = outcome(one.remote_actors.incarnations(A, actor))
     assert incarnations == []
     assert one.answer() is True
     assert incarnations == [1]
@@ -444,11 +450,13 @@ def test_code_is_fetched_from_the_gcs_if_the_node_of_the_driver_does_not_send_it
 
     job = process_id(A, b"drv\0").hex()
     processes = Processes()
-    cluster = Mock(
-        members=Members(Mock()), node=Mock(node_id=B, loop=VirtualLoop(), processes=processes)
+    local = MagicMock(node_id=B, loop=VirtualLoop())
+    code = RemoteFunctions(
+        *(local, processes, Mock(), Mock(), Mock(get_function=get_function)),
+        lambda function, _code: arrived.append(function),
+        ended_jobs=(),
+        job_of=Mock(),
     )
-    cluster.gcs.tables.get_function = get_function
-    code = RemoteFunctions(cluster, lambda function, _code: arrived.append(function))
     code.fetch(b"f", job)
     code.fetch(b"f", job)
     assert asked == [(b"f", job)]

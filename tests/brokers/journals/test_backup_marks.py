@@ -12,6 +12,7 @@ from tests.brokers.virtual_loop import VirtualLoop, outcome
 from tests.zray.journal.test_journal_copy import Shard
 from tests.zray.journal.test_journal_mark import durable
 from zray.brokers.journals import backup_marks
+from zray.brokers.journals.journal_claims import JournalClaims
 from zray.errors import ClusterError
 from zray.journal import durable_journal
 from zray.journal.journal_reader import CALLS
@@ -32,8 +33,8 @@ class InlineDisk:
 
 @pytest.fixture
 def node(tmp_path, monkeypatch):
-    made = MagicMock(loop=VirtualLoop(), journal_directory=str(tmp_path))
-    made.revival.store = store = JournalStore(str(tmp_path))
+    made = MagicMock(loop=VirtualLoop())
+    made.store = store = JournalStore(str(tmp_path))
     monkeypatch.setattr(backup_marks, "DiskJobs", InlineDisk)
     monkeypatch.setattr(backup_marks, "time", SimpleNamespace(monotonic=lambda: made.loop.now))
     with closing(durable(store.path(SINGLE))) as journal:
@@ -42,7 +43,7 @@ def node(tmp_path, monkeypatch):
     with closing(Shard(tmp_path, durable)) as made.shard:
         made.shard.checkpoint()
         files = sorted(os.listdir(tmp_path))
-        made.marks = backup_marks.BackupMarks(made)
+        made.marks = backup_marks.BackupMarks(made.loop, str(tmp_path), store, tuple)
         made.marks.hold(TOKEN)
         yield made
         made.loop.advance(61)
@@ -103,8 +104,8 @@ def test_a_failed_copy_unlocks_the_shards_and_fails_the_backup(node, monkeypatch
 def test_a_journal_of_an_earlier_boot_is_marked_only_after_it_is_verified(node, monkeypatch):
     monkeypatch.setattr(durable_journal, "boot_id", lambda: b"the next boot id")
     assert "since the last boot" in str(*outcome(node.marks.mark(TOKEN, [SINGLE])))
-    revival = node.revival
-    revival.claims.repairs = InlineDisk(node.loop)
-    revival.catalog.records = {b"key": MagicMock(actor=SINGLE, holders=[revival.store.holder])}
-    assert outcome(node.marks.prepare()) == [None]
+    catalog = MagicMock(records={b"key": MagicMock(actor=SINGLE, holders=[node.store.holder])})
+    claims = JournalClaims(b"node", node.loop, MagicMock(), MagicMock(), node.store, catalog)
+    claims.repairs = InlineDisk(node.loop)
+    assert outcome(claims.repair_unopened()) == [None]
     assert outcome(node.marks.mark(TOKEN, [SINGLE])) == [[SINGLE]]

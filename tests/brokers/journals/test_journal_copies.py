@@ -29,11 +29,9 @@ class Node:
         self.manager = ActorManager(shared_workers_max=1)
         self.manager.is_node_available = lambda each: each not in self.dead
         self.specs = SpecReplication(lambda _job: None)
-        cluster = Mock(members=self.linked, journals=self)
-        cluster.node = Mock(node_id=node, actor_manager=self.manager)
-        cluster.actor_failover.spec_replication = self.specs
-        cluster.membership.is_dead = self.dead.__contains__
-        self.copies = JournalCopies(cluster)
+        local = Mock(node_id=node, members=self.linked)
+        local.membership.is_dead = self.dead.__contains__
+        self.copies = JournalCopies(local, self.manager, self.specs, self)
 
     def request(self, actor: bytes, source: bytes) -> None:
         self.requests.append(source)

@@ -32,14 +32,14 @@ class World:
         self.successors = Successors(self.membership, self.linked, lambda: HOME)
         self.journals, self.own = [ACTOR], set[bytes]()
         self.asked: list[Any] = []
-        cluster = Mock(membership=self.membership, successors=self.successors)
-        cluster.node.loop, cluster.node.actor_manager.actors = self.loop, self.own
-        cluster.journals.stored = self.journals.copy
-        cluster.journals.on_actor_died = self.journals.remove
-        cluster.remote_actors.incarnations = self.ask
         self.objects = ObjectDirectory()
-        self.pins = cluster.node.restart_pins = RestartPins(self.objects)
-        JournalCollector(cluster)
+        self.pins = RestartPins(self.objects)
+        JournalCollector(
+            *(Mock(loop=self.loop, membership=self.membership), self.successors, self.pins),
+            Mock(actors=self.own),
+            Mock(incarnations=self.ask),
+            Mock(stored=self.journals.copy, on_actor_died=self.journals.remove),
+        )
 
     def ask(self, _owner_node, _actor):
         reply = Future()

@@ -51,17 +51,18 @@ class World:
         (folder / node.hex()).mkdir()
         others = _Others(self, node)
         directory = str(folder / node.hex())
-        own = Mock(node_id=node, journal_directory=directory, sender=self, loop=VirtualLoop())
-        own.actor_manager.journal_node_of = lambda _actor: self.host_of
-        own.objects.replication.replicate = self.objects.extend
-        own.revival.when_recorded = partial(self.when_recorded, node)
-        own.revival.remove_journal = partial(remove_journal, directory)
-        own.replica_syncs.run = self.start_disk_job
-        cluster = Mock(node=own, members=others)
-        cluster.successors.owner_node_of = lambda _actor: self.owner_node
-        cluster.actor_failover.successor_of = lambda _actor: HOME
-        cluster.actor_failover.on_journal_replicated = lambda *_: self.completed.append(node)
-        return JournalReplication(cluster)
+        manager = Mock(actors={ACTOR: Mock()}, journal_node_of=lambda _actor: self.host_of)
+        manager.journal_replicated = lambda _actor: self.completed.append(node)
+        return JournalReplication(
+            *(Mock(node_id=node, loop=VirtualLoop(), members=others), self),
+            Mock(owner_node_of=lambda _actor: self.owner_node),
+            *(Mock(), manager, Mock(), Mock(run=self.start_disk_job)),
+            directory=directory,
+            successor_of=lambda _actor: HOME,
+            replicate_objects=self.objects.extend,
+            when_recorded=partial(self.when_recorded, node),
+            remove_journal=partial(remove_journal, directory),
+        )
 
     def start_disk_job(self, job):
         self.disk_jobs.append((job, done := Future()))

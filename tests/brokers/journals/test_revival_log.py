@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from zray.brokers.journals.revival import Revival
+from zray.brokers.failover.revival import Revival
 
 
-@pytest.mark.reaches("brokers.journals.revival._LOGGED_MAX", 1)
+@pytest.mark.reaches("brokers.failover.revival._LOGGED_MAX", 1)
 def test_a_forgotten_warning_is_logged_again(caplog):
     revival = SimpleNamespace(_logged=set())
     for line in "aabca":

@@ -16,17 +16,18 @@ ONE, TWO = b"one_" + bytes(4), b"two_" + bytes(4)
 
 
 @pytest.fixture
-def cluster(tmp_path):
+def cluster():
     made = Mock()
-    made.node.directory, made.node.settings, made.node.loop.now = str(tmp_path), {}, 0.0
+    made.loop.now = 0.0
     made.membership.dead_incarnations = {}
     made.node.local_tables.open_replica_log = partial(LocalTables.open_replica_log, None)
     return made
 
 
 @pytest.fixture
-def replicas(cluster):
-    made = LineageReplicas(cluster)
+def replicas(cluster, tmp_path):
+    parts = Mock(), Mock(), cluster.node.local_tables, str(tmp_path)
+    made = LineageReplicas(cluster, *parts, 0, Mock(), Mock())
     yield made
     for by_job in made.replicas.values():
         by_job[JOB].log.close()

@@ -21,9 +21,9 @@ from tests.brokers.nodes_world import (
     NodesWorld,
     has_value,
 )
-from zray.brokers.objects.borrow_barrier import BorrowBarrier
 from zray.brokers.objects.directory import ObjectDirectory
 from zray.brokers.objects.types import AddRemoteRef, Locate, NotifyOrphaned
+from zray.brokers.peers.borrow_barrier import BorrowBarrier
 from zray.protocol import outcome
 from zray.protocol.ids import node_of
 

@@ -210,7 +210,7 @@ def _leave(trio: Trio) -> None:
     """Drain the first node, with the second as its successor."""
     world, (leaving, heir, _third) = trio.world, trio.nodes
     takeovers = leaving.cluster.remote_objects.ownership_transfer
-    takeovers._cluster.actor_failover.successor = lambda: heir.node_id
+    takeovers.successor = lambda: heir.node_id
     for _ in range(2):  # The first round fetches the values that the second round needs.
         takeovers.replicate_to_successor()
         world.settle()

@@ -21,12 +21,15 @@ class World:
     def __init__(self) -> None:
         self.sent: list[Any] = []
         self.successor: NodeId | None = b""
-        cluster = Mock()
-        cluster.members.send = lambda *message: self.sent.append(message)
-        cluster.node.objects.ownership.objects_at_risk = lambda: [ROW]
-        cluster.actor_failover.successor = lambda: self.successor
-        cluster.draining.leaves_first = lambda _node: False
-        self.takeovers = OwnershipTransfer(cluster, lambda: None)
+        local = Mock()
+        local.members.send = lambda *message: self.sent.append(message)
+        self.takeovers = OwnershipTransfer(
+            *(local, Mock(), Mock(objects_at_risk=lambda: [ROW]), lambda: None),
+            successor=lambda: self.successor,
+            leaves_first=lambda _node: False,
+            on_announced=Mock(),
+            on_reports_complete=Mock(),
+        )
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ The cases cover every message kind that names an id of its sender, sent on behal
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock
@@ -15,9 +14,8 @@ import pytest
 
 from tests.brokers.peers.test_validation import HONEST, OTHER, OURS, THEIRS, payloads_of, replaced
 from tests.wire import forged_peer
-from zray.brokers.cluster import Cluster
-from zray.brokers.peers import dispatch
 from zray.brokers.peers.deferred_messages import DeferredMessages
+from zray.brokers.peers.dispatch import Dispatcher
 from zray.brokers.peers.members import Members
 from zray.brokers.peers.membership import Membership, NodeRow
 from zray.brokers.peers.validation import (
@@ -60,15 +58,17 @@ class World:
         self.membership = Membership(OURS)
         self.sender = Sender(THEIRS, Role.NODE, b"", "", b"stream")
         self.cluster: Any = SimpleNamespace(
-            node=SimpleNamespace(node_id=OURS, loop=SimpleNamespace(is_dirty=False)),
+            node_id=OURS,
+            loop=SimpleNamespace(is_dirty=False),
             membership=self.membership,
-            members=Members(Mock()),
+            members=Members(Mock(), Mock(), self.membership, Mock(), Mock()),
             deferred_messages=DeferredMessages(self._catch_up),
-            rejections=SimpleNamespace(ban=lambda _sender, why: self.shut_out.append(why)),
-            refused=0,
-            losses={},
         )
-        self.cluster.has_left = partial(Cluster.has_left, self.cluster)
+        self.dispatcher = Dispatcher(
+            *(self.cluster, Mock(), Mock(ban=lambda _sender, why: self.shut_out.append(why))),
+            self.cluster.deferred_messages,
+            on_overflow=lambda *why: self.cluster.node_lost(*why),
+        )
         self.cluster.members[THEIRS] = Mock(role=Role.NODE)
         self.cluster.members.handlers = {kind: self._rule(kind) for kind in HONEST}
         for node in (THEIRS, OTHER):
@@ -84,12 +84,12 @@ class World:
     def hear(self, kind: type, fields: list[Any]) -> None:
         count = payloads_of(kind)
         header = forged_peer(kind, *fields)
-        dispatch.handle(self.cluster, self.sender, header, [b""] * count)
+        self.dispatcher.handle(self.sender, header, [b""] * count)
 
     def answer(self) -> None:
         """Complete the latest refresh of the node table."""
         self.asked.pop()()
-        self.cluster.deferred_messages.replay(lambda *said: dispatch.handle(self.cluster, *said))
+        self.cluster.deferred_messages.replay(self.dispatcher.handle)
 
 
 def test_the_list_of_successor_message_kinds_is_not_empty() -> None:
@@ -145,7 +145,7 @@ def test_a_disconnected_successor_is_not_banned_for_its_messages() -> None:
     world.cluster.members.clear()
     world.hear(link_messages.JournalDelete, _fields(link_messages.JournalDelete))
     assert (world.obeyed, world.shut_out, world.asked) == ([], [], [])
-    assert world.cluster.refused == 1
+    assert world.cluster.members.refused == 1
 
 
 @pytest.mark.reaches("brokers.peers.deferred_messages._BYTES_MAX", 1000)
@@ -172,6 +172,6 @@ def test_gcs_replies_bypass_the_buffer() -> None:
 def test_the_last_messages_of_a_departed_node_are_not_counted_as_refused():
     world = World()
     world.cluster.members.clear()
-    world.cluster.losses[THEIRS] = 1
+    world.cluster.members.losses[THEIRS] = 1
     world.hear(link_messages.JournalDelete, _fields(link_messages.JournalDelete))
-    assert (world.obeyed, world.cluster.refused) == ([], 0)
+    assert (world.obeyed, world.cluster.members.refused) == ([], 0)

@@ -10,7 +10,6 @@ import pytest
 
 from zray.brokers.handlers.process_death import process_died
 from zray.brokers.node import Node
-from zray.brokers.objects.borrow_barrier import BorrowBarrier
 from zray.brokers.peers.backpressure import HIGH_WATER_BYTES
 from zray.brokers.peers.members import Members
 from zray.brokers.peers.relay import RELAY, Relays
@@ -68,18 +67,20 @@ class World:
         links.bytes_ahead = lambda link, _sender: self.queued[link]
         loop: Any = Mock(modify=self.listening.__setitem__, now=1.0)
         self.loop = loop
-        cluster = Mock(links=links, node=Mock(node_id=HERE, loop=loop))
-        self.barrier = cluster.remote_objects.barrier = BorrowBarrier()
-        self.members = cluster.members = Members(cluster)
+        self.members = Members(loop, links, Mock(), Mock(), Mock())
+        self.barrier = self.members.barrier
         self.members.update({node: Stub(link=node, begun_messages=set()) for node in (B, C)})
         self.members.send_header = self._send
-        cluster.deliveries = Mock(
-            send=self._deliver, backlog_bytes=lambda _process: self.backlog_bytes
+        self.node = Mock(node_id=HERE, loop=loop, members=self.members)
+        self.requesters: dict[bytes, bytes] = {}
+        self.relays = Relays(
+            *(self.node, Mock(by_id=self.processes), self.node.sender),
+            Mock(send=self._deliver, backlog_bytes=lambda _process: self.backlog_bytes),
+            requester_of=self.requesters.get,
+            admit_from_gateway=Mock(),
+            refuse=lambda process, _error: self.refused.append(process.process_id),
+            end=self.ended.append,
         )
-        cluster.node.processes.by_id = self.processes
-        cluster.node.refuse = lambda process, _error: self.refused.append(process.process_id)
-        self.node = cluster.node
-        self.relays = Relays(cluster, self.ended.append)
 
     def _send(
         self, node: bytes, header: bytes, sealed: tuple[bytes, ...], flush_by=0.0, sender=b""
@@ -124,7 +125,7 @@ def say(source: bytes, to: bytes, *said: bytes) -> list[bytes]:
 @pytest.mark.parametrize(("slack_us", "flush_by"), [(0, 5.0), (3000, 5.003), (10**9, 5.01)])
 def test_a_report_follows_its_results_and_both_wait_for_a_bounded_time(world, slack_us, flush_by):
     world.node.loop.now = 5.0
-    world.node.scheduler.remote_grants.leases = {ME: Stub(requester=B)}
+    world.requesters[ME] = B
     report = encode(messages.Finished([], 0.0, slack_us))
     calls = [encode(messages.Forward(*say(ME, AT_B, b"result"))), report]
     assert list(world.relays.filter_forwards(world.processes[ME], calls)) == []
@@ -403,9 +404,10 @@ def test_deliveries_share_a_write_and_precede_the_nodes_own_message(world):
     one, two = say(AT_B, ME, b"1"), say(AT_C, ME, b"2")
     world.relays.deliver(B, one)
     world.relays.deliver(C, two)
-    node = Mock(node_id=HERE, cluster=Mock(relays=world.relays))
-    node.peers.send = lambda *_message: world.delivered.append("own")
-    ProcessSender(node).send(ME, messages.Ping())
+    peers = Mock(send=lambda *_message: world.delivered.append("own"))
+    sender = ProcessSender(HERE, world.loop, Mock(), peers, Mock())
+    sender.join({}, Mock(), world.relays.flush_deliveries)
+    sender.send(ME, messages.Ping())
     assert world.delivered == [(ME, one + two), "own"]
 
 

@@ -13,9 +13,9 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from zray.brokers.actor_manager.manager import ActorManager
+from zray.brokers.handlers.placement_groups import PlacementGroupManager
 from zray.brokers.placement_groups import coordinator, strategies
 from zray.brokers.placement_groups.coordinator import BundleLocation, GroupRecord
-from zray.brokers.placement_groups.manager import PlacementGroupManager
 from zray.brokers.placement_groups.reservations import Inquire, Reservations
 from zray.brokers.placement_groups.store import LocalStore
 from zray.brokers.placement_groups.table import (
@@ -343,14 +343,14 @@ def test_a_waiting_task_starts_when_a_reservation_is_released(
     assert _begun(world) == 1
 
 
-@pytest.mark.reaches("brokers.placement_groups.manager._KINDS_MAX", 2)
+@pytest.mark.reaches("brokers.handlers.placement_groups._KINDS_MAX", 2)
 def test_warnings_consider_the_oldest_kinds_of_waiting_groups(world: World) -> None:
     groups = [world.create(cpus) for cpus in (3, 4, 5)]
     world.passes(0.5)
     assert [each[0].group for each in world.groups.waiting(DRIVER)] == groups[:2]
 
 
-@pytest.mark.reaches("brokers.placement_groups.manager._REMOVALS_MAX", 1)
+@pytest.mark.reaches("brokers.handlers.placement_groups._REMOVALS_MAX", 1)
 def test_all_groups_of_a_driver_end_although_they_are_removed_in_rounds(world: World) -> None:
     groups = [world.create(1) for _ in range(4)]
     world.passes(1.0)

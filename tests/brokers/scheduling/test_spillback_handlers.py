@@ -36,7 +36,7 @@ class World:
     def __init__(self) -> None:
         self.table = LoadTable(OWN)
         borrowing = SimpleNamespace(table=self.table, on_load_report=self.table.update_from_peer)
-        self.members = Members(Mock())
+        self.members = Members(Mock(), Mock(), Mock(), Mock(), Mock())
         self.membership = Membership(OWN)
         scheduler = SimpleNamespace(spillback=borrowing)
         self.loans = loans_of(self.members, self.membership, scheduler, SimpleNamespace(now=0.0))

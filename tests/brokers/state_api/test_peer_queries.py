@@ -26,7 +26,7 @@ class World:
 
     def node(self, own, other):
         node = Mock(node_id=own, loop=self.loop)
-        members = node.cluster.members = Members(Mock(node=node))
+        members = node.cluster.members = Members(self.loop, Mock(), Mock(), Mock(), Mock())
         members[other] = Mock()
         members.send = lambda *message: self.sent.append((own, *message))
         node.queries = PeerQueries(node)

@@ -80,7 +80,7 @@ def test_classes_beyond_the_bytes_of_a_process_travel_in_their_values(one_worker
     echo_new_classes()
 
 
-@pytest.mark.reaches("brokers.code.holders._JOB_PINS_MAX", 8)
+@pytest.mark.reaches("brokers.handlers.code_holders._JOB_PINS_MAX", 8)
 def test_a_job_that_keeps_starting_workers_stops_pinning_their_classes(one_worker):
     @zray.remote(max_calls=1)
     def count_pins(number):

@@ -25,7 +25,7 @@ PROMPTLY = {
     "brokers.code.schedule.POLL_S": 0.1,
     "brokers.code.schedule._PAUSE_S_MAX": 0.3,
     "brokers.code.schedule._WORTH_BYTES": 1,
-    "brokers.code.collector._TRANSIT_S": 0.2,
+    "brokers.handlers.code_collector._TRANSIT_S": 0.2,
 }
 
 PRELUDE = """
@@ -361,7 +361,7 @@ def test_status_names_a_stopped_process_until_it_answers(promptly, own_nodes, no
         with AdminClient(directory) as admin:
             return [each for each in admin.query("status")["problems"] if "unused code" in each]
 
-    with shrunk({"brokers.code.holders._SILENCE_S": 0.5}), zray.init("local", num_cpus=1):
+    with shrunk({"brokers.handlers.code_holders._SILENCE_S": 0.5}), zray.init("local", num_cpus=1):
         directory = global_state.runtime().directory
         echo = zray.remote(num_cpus=0)(Echo).remote()
         os.kill(pid := zray.get(echo.pid.remote()), signal.SIGSTOP)

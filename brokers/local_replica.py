@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from zray.host.fsync import write_atomically
 
 if TYPE_CHECKING:
-    from ..cluster import Cluster
+    from .cluster import Cluster
 
 _log = logging.getLogger(__name__)
 
@@ -61,9 +61,9 @@ class LocalReplica:
         from zray.net.peer_dealers import PeerDealers
         from zray.net.tcp_probe import Prober
 
-        from ..gcs.wire import is_soft
-        from .process import GcsProcess
-        from .raft_transport import voter_name
+        from .gcs.wire import is_soft
+        from .gcs_client.process import GcsProcess
+        from .gcs_client.raft_transport import voter_name
 
         cluster, node, loop = self._cluster, self._cluster.node, self._cluster.node.loop
         address = cluster.inbox.address

@@ -2,7 +2,7 @@
 
 import pytest
 
-from zray.brokers.processes.output_window import CHUNK_BYTES, Chunk, OutputWindow
+from zray.brokers.telemetry.output_window import CHUNK_BYTES, Chunk, OutputWindow
 
 
 def window_with(count):
@@ -27,7 +27,7 @@ def test_only_a_queue_that_stays_long_loses_lines(count, now, dropped):
     assert window.dropped_lines == dropped
 
 
-@pytest.mark.reaches("brokers.processes.output_window._QUEUED_BYTES_MAX", 32768)
+@pytest.mark.reaches("brokers.telemetry.output_window._QUEUED_BYTES_MAX", 32768)
 def test_a_burst_is_bounded_and_counted():
     assert window_with(5).dropped_lines == 30
 

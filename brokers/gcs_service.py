@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.host import seed_addresses
@@ -19,18 +19,15 @@ from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId
 from zray.protocol.roles import Role
 
-from ..gcs import commands as gcs_commands
-from ..gcs.commands import Command, VoterStatus
-from ..processes.loop import SWEEP_S
-from .acl import AclSync
-from .add_member import MemberRegistration
-from .admin import VoterAdmin
-from .bootstrap import Bootstrap
-from .connection import GcsConnection
-from .leader_tracker import LeaderTracker
-from .leadership_transfer import VoterHandover
-from .proxy import GcsProxy
-from .session import REQUEST_TIMEOUT_S, Done, GcsSession
+from .gcs import commands as gcs_commands
+from .gcs.commands import Command, VoterStatus
+from .gcs_client.acl import AclSync
+from .gcs_client.add_member import MemberRegistration
+from .gcs_client.admin import VoterAdmin
+from .gcs_client.bootstrap import Bootstrap
+from .gcs_client.leadership_transfer import VoterHandover
+from .gcs_client.proxy import GcsProxy
+from .gcs_client.session import REQUEST_TIMEOUT_S, Done, GcsSession
 
 if TYPE_CHECKING:
     from zray.net.gcs_stream import GcsPeer
@@ -38,8 +35,9 @@ if TYPE_CHECKING:
     from zray.net.peer_router import Payload, Sender
     from zray.net.tcp_probe import Prober
 
-    from ..cluster import Cluster
-    from .process import GcsProcess
+    from .cluster import Cluster
+    from .gcs_client.process import GcsProcess
+    from .local_replica import LocalReplica
 
 _log = logging.getLogger(__name__)
 
@@ -49,18 +47,8 @@ _RIVAL_WAIT_S = 10.0
 _LIST_LEARNERS_S = 2.0
 
 
-class ReplicaControl(Protocol):
-    """Controls whether this node runs a replica of the GCS (local_replica.py)."""
-
-    def remember(self, *, is_wanted: bool) -> None:
-        """Save the setting for the next start of this node."""
-
-    def start(self) -> None:
-        """Start a GCS process without waiting for it. This calls process_started()."""
-
-
 class GcsService:
-    """Creates and maintains a node's GCS session and GCS proxy.
+    """Maintains a node's GCS session, and creates its GCS proxy.
 
     Args:
         cluster: the cluster, whose ``gcs_proxy`` this class sets.
@@ -68,7 +56,7 @@ class GcsService:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self.leader_tracker = LeaderTracker(cluster.inbox.address)
+        self.leader_tracker = cluster.gcs.leader_tracker
         initial_voters = cluster.node.settings["cluster"].get("initial_voters", ())
         self.bootstrap = Bootstrap(cluster.inbox.address, initial_voters)
         self.registration: MemberRegistration | None = None
@@ -76,6 +64,13 @@ class GcsService:
         self._handover: VoterHandover | None = None
         self.key_list: AclSync | None = None
         """Set on a full node of a cluster with keys."""
+        if cluster.keys is not None and cluster.role is Role.NODE:
+            self.key_list = AclSync(
+                cluster.gcs.session,
+                cluster.keys,
+                is_leader=lambda: self.leader_tracker.is_leader_local,
+                voters=lambda: cluster.key_list_sharing.members_at(self.leader_tracker.voters),
+            )
         self._saved_seeds: list[str] = []
         self._learners: list[str] = []
         """The addresses of the learners, which replicate the tables without voting."""
@@ -83,9 +78,9 @@ class GcsService:
         self._rival_deadline: float | None = None
         self._awaited = ""
         """The last log line about the voters that this node waits for."""
-        self.voters = VoterAdmin(cluster)
+        self.voters = VoterAdmin(cluster.membership, cluster.gcs.session, self.request_replica)
         """Handles operators' requests about the voters."""
-        self.local_replica: ReplicaControl | None = None
+        self.local_replica: LocalReplica | None = None
         """None if this node cannot run a GCS process."""
         cluster.members.on(peer_messages.GcsReplica, self.on_replica_request)
         cluster.members.on(peer_messages.ElectionDelayed, self._on_election_delayed)
@@ -93,7 +88,6 @@ class GcsService:
         cluster.members.on_any_peer(peer_messages.GcsLeader, self.on_leader)
         cluster.members.on_any_peer(peer_messages.GcsRequest, self._on_request)
         cluster.members.on_any_peer(peer_messages.GcsRaft, self._on_raft)
-        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     def process_started(
         self,
@@ -113,7 +107,9 @@ class GcsService:
             bootstraps: assume that the process is the leader until it reports otherwise.
         """
         cluster = self._cluster
-        cluster.gcs_proxy = GcsProxy(cluster, process, peer, prober, links)
+        parts = cluster.local, cluster.key_list_sharing, cluster.gcs
+        cluster.gcs_proxy = GcsProxy(*parts, process, peer, prober, links, self.on_local_leader)
+        cluster.gcs.send_local = cluster.gcs_proxy.send
         if process.voter and not process.cluster:  # The process has reported on its directory.
             self.bootstrap.on_empty_directory()
         self.registration = MemberRegistration(
@@ -142,7 +138,7 @@ class GcsService:
         try:
             proxy.handle_call(sender, message.offset, message.nbytes, bytes(piece))
         except errors.RemoteProtocolError:
-            if not self._cluster.has_left(sender.peer):
+            if not self._cluster.members.has_left(sender.peer):
                 raise
 
     def _on_raft(self, sender: Sender, message: peer_messages.GcsRaft, piece: Payload) -> None:
@@ -218,20 +214,6 @@ class GcsService:
         cluster.gcs.on_located()
         for member in cluster.members.values():
             cluster.send_hello(member.link)
-
-    def open_session(self) -> GcsConnection:
-        """Create the node's session. The cluster's other components must exist."""
-        cluster, node = self._cluster, self._cluster.node
-        gcs = GcsConnection(cluster)
-        if cluster.keys is not None and node.role is Role.NODE:
-            self.key_list = AclSync(
-                gcs.session,
-                cluster.keys,
-                is_leader=lambda: self.leader_tracker.is_leader_local,
-                voters=lambda: cluster.key_list_sharing.members_at(self.leader_tracker.voters),
-            )
-        gcs.session.watch_loads(cluster.spillback_handlers.on_loads_published)
-        return gcs
 
     def _request(
         self, command: Command, done: Done, *, timeout_s: float = REQUEST_TIMEOUT_S
@@ -374,9 +356,9 @@ class GcsService:
 
     # -- the session -----------------------------------------------------------------------------
 
-    def request_join(self, session: GcsSession, done: Done) -> None:
+    def request_join(self, done: Done) -> None:
         """Join, once the GCS has accepted the lease settings that this node was started with."""
-        node = self._cluster.node
+        node, session = self._cluster.node, self._cluster.gcs.session
         settings = node.settings["cluster"]
 
         def checked(_has_changed: Any, error: errors.GcsError | None) -> None:
@@ -426,6 +408,8 @@ class GcsService:
         self._cluster.node.scheduler.spillback.incarnation = incarnation
         if self.registration is not None:
             self.registration.tick(self._cluster.node.loop.now)  # `zray-node start` waits for it.
+        self._cluster.successor_registration.on_joined(incarnation)
+        self._cluster.gcs_tables.on_joined(self._cluster.node.loop.now)
 
     def head(self) -> bytes:
         """Return the node that runs the only voter, or b"" if there are several or none is

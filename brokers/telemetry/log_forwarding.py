@@ -13,23 +13,20 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import OUTPUT_BACKLOG_BYTES_MAX
 from zray.protocol.log_lines import CONTROL_PREFIX, split
 
-from .log_rotation import OutputLog
-from .loop import Loop
-from .registry import Process
+from ..peers.members import LocalNode
+from ..processes.log_rotation import OutputLog
+from ..processes.loop import Loop
+from ..processes.registry import Process
+from ..processes.sender import ProcessSender
+from ..processes.worker_pool import WorkerProcess
 from .remote_output import IDLE_S, POLL_S, Line, RemoteOutput
-from .sender import ProcessSender
-from .worker_pool import WorkerProcess
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
-
 
 RecentLine = tuple[float, str, bool, str]
 """The Unix time, the name of the task or actor, whether the line went to stderr, and the text."""
@@ -128,9 +125,9 @@ class LogForwarder:
         self._unfinished: dict[str, set[WorkerProcess]] = {}
         """The workers that may have a partial line, for each job whose driver is elsewhere."""
 
-    def join(self, cluster: Cluster) -> None:
-        cluster.members.on(peer_messages.Output, self._on_output)
-        self._remote = RemoteOutput(cluster, partial(self._end_job, loop=cluster.node.loop))
+    def join(self, local: LocalNode) -> None:
+        local.members.on(peer_messages.Output, self._on_output)
+        self._remote = RemoteOutput(local, partial(self._end_job, loop=local.loop))
 
     def _on_output(self, peer: NodeId, message: peer_messages.Output) -> None:
         if self._remote is not None:

@@ -24,11 +24,11 @@ from zray.protocol.messages import CodeSearch
 from zray.protocol.rows import FunctionUse
 from zray.protocol.specs import TaskSpec, code_of_actor
 
+from ..code.objects import named_by_objects
 from ..processes.futures import gather
 from ..processes.jobs import job_of
 from ..processes.registry import Process
 from ..processes.requests import PendingRequests
-from .objects import named_by_objects
 
 if TYPE_CHECKING:
     from ..actor_manager.manager import Actor
@@ -200,7 +200,7 @@ class CodeHolders:
         """Yield this node's actors, and those that it would take over."""
         yield from self._node.actor_manager.actors.values()
         if (cluster := self._node.cluster) is not None:
-            for replicas in cluster.actor_failover.spec_replication.replicas.values():
+            for replicas in cluster.spec_replication.replicas.values():
                 yield from (replica.actor for replica in replicas.values())
 
     def _kept_arguments(self) -> Iterator[bytes]:

@@ -17,19 +17,19 @@ from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import GROUP_ID_BYTES, OBJECT_ID_BYTES, NodeId, node_of
 
 from ..peers.members import Members
+from ..placement_groups import coordinator, reservations, transactions
+from ..placement_groups import table as group_table
+from ..placement_groups.coordinator_election import CoordinatorElection
+from ..placement_groups.reservations import Reservations
+from ..placement_groups.store import GroupStore, LocalStore
+from ..placement_groups.strategies import why_group_infeasible
+from ..placement_groups.table import GroupSpec, GroupTable
 from ..processes.outcomes import error_outcome
 from ..processes.registry import Process
 from ..resources.load_table import LoadTable
 from ..resources.node_resources import read_request
 from ..resources.node_selection import why_unreachable
 from ..scheduling.bundle_affinity import PlacedBundle
-from . import coordinator, reservations, transactions
-from . import table as group_table
-from .coordinator_election import CoordinatorElection
-from .reservations import Reservations
-from .store import GroupStore, LocalStore
-from .strategies import why_group_infeasible
-from .table import GroupSpec, GroupTable
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -105,7 +105,7 @@ class PlacementGroupManager:
 
     def join(self, cluster: Cluster) -> None:
         """Enter cluster mode, before the node serves any request."""
-        from .gcs_store import GcsStore
+        from ..placement_groups.gcs_store import GcsStore
 
         self.store = GcsStore(cluster.gcs.session, self._table_changed)
         self._members = cluster.members

@@ -1,7 +1,7 @@
 """Deletes the entries of the function table that nothing needs, by concurrent mark and sweep.
 
 Specs name code: those of tasks, actors, journals and jobs. So do values, which pass from job to job
-and which no one counts. A cycle therefore asks the holders (holders.py):
+and which no one counts. A cycle therefore asks the holders (code_holders.py):
 
 1. It lists the table's index, and asks every node which entries its specs name.
 2. If enough entries remain, the nodes and their processes also search their values for them.
@@ -27,11 +27,11 @@ from zray.protocol.code_ids import ids_in_text
 from zray.protocol.detached_jobs import NAMESPACE, RETRY_PREFIX, JobSpec
 from zray.protocol.messages import CodeSearch
 
+from ..code.schedule import POLL_S, Schedule, unreachable
 from ..gcs import commands
 from ..gcs.code_index import LAST_STAMP, IndexRow
 from ..gcs.commands import CODE_INDEX, PAGE_LEN_MAX
 from ..processes.futures import gather
-from .schedule import POLL_S, Schedule, unreachable
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -174,7 +174,7 @@ class _GcsCollector(_Collector):
         return self._cluster.gcs.has_local_leader and self._node.revival.catalog.is_loaded
 
     async def _execute(self, command: commands.Command) -> Any:
-        return await self._cluster.gcs.tables.request(command)
+        return await self._cluster.gcs_tables.request(command)
 
     async def _needed(self, code_ids: set[bytes], search: CodeSearch) -> set[bytes]:
         holders, living = self._node.code_holders, self._cluster.membership.living
@@ -192,5 +192,5 @@ class _CacheCollector(_Collector):
     async def _needed(self, code_ids: set[bytes], search: CodeSearch) -> set[bytes]:
         if search is CodeSearch.SPECS:
             return await self._node.code_holders.needed(code_ids, search)
-        request = self._cluster.gcs.tables.request
+        request = self._cluster.gcs_tables.request
         return {each for each in code_ids if await request(commands.Get(CODE_INDEX, each))}

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from zray.brokers.processes.log_forwarding import LogForwarder, RepeatedLines
 from zray.brokers.processes.sender import ProcessSender
+from zray.brokers.telemetry.log_forwarding import LogForwarder, RepeatedLines
 from zray.protocol import messages
 from zray.protocol.ids import external_process_id, node_id
 from zray.protocol.limits import CONTROL_BACKLOG_BYTES_MAX, OUTPUT_BACKLOG_BYTES_MAX
@@ -73,7 +73,7 @@ def test_reminders_are_skipped_for_a_driver_that_does_not_read() -> None:
     driver = _driver(CONTROL_BACKLOG_BYTES_MAX + 1)
     driver.control_channel.queue = queued.append
     processes: Any = SimpleNamespace(by_id={DRIVER: driver})
-    post = ProcessSender(Mock(processes=processes))
+    post = ProcessSender(NODE, Mock(), processes, Mock(), Mock())
     post.notify_best_effort(DRIVER, messages.ReclaimStore())
     assert queued == []
     driver.control_channel.outbound_bytes = 0
@@ -88,9 +88,9 @@ def test_equal_progress_bar_states_are_not_folded() -> None:
     assert lines.flush() == []
 
 
-@pytest.mark.reaches("brokers.processes.log_forwarding._RECENT_WORKERS_MAX", 1)
-@pytest.mark.reaches("brokers.processes.log_forwarding._RECENT_LINES_MAX", 2)
-@pytest.mark.reaches("brokers.processes.log_forwarding._RECENT_LINE_LEN_MAX", 4)
+@pytest.mark.reaches("brokers.telemetry.log_forwarding._RECENT_WORKERS_MAX", 1)
+@pytest.mark.reaches("brokers.telemetry.log_forwarding._RECENT_LINES_MAX", 2)
+@pytest.mark.reaches("brokers.telemetry.log_forwarding._RECENT_LINE_LEN_MAX", 4)
 def test_only_the_recent_lines_are_cut_and_the_driver_gets_all_of_them() -> None:
     printed = LogForwarder(NODE, Mock(), {}, job_of=lambda _worker: "job", log=None)
     lines = ["one", "four", "seventeen"]

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING
 
 from zray.errors import ClusterError
 from zray.protocol.codec import encode
@@ -17,11 +16,9 @@ from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import GOODBYE_TIMEOUT_S
 from zray.protocol.peer_messages import FlushOutput, Output, OutputAck, OutputProbe
 
-from .loop import SWEEP_S
+from ..peers.members import LocalNode
+from ..processes.loop import SWEEP_S
 from .output_window import CHUNK_BYTES, Chunk, OutputWindow
-
-if TYPE_CHECKING:
-    from ..cluster import Cluster
 
 Line = tuple[str, bool, str]
 """The label of the worker, whether the line went to stderr, and the text."""
@@ -40,10 +37,10 @@ class RemoteOutput:
         end_job: queues the last lines of a job whose driver exits on another node.
     """
 
-    def __init__(self, cluster: Cluster, end_job: Callable[[str], Awaitable[None]]) -> None:
+    def __init__(self, local: LocalNode, end_job: Callable[[str], Awaitable[None]]) -> None:
         self._end_job = end_job
         self._kept_alive: set[str] = set()
-        self._members, self._loop = cluster.members, cluster.node.loop
+        self._members, self._loop = local.members, local.loop
         self._windows: dict[str, OutputWindow] = {}
         """By job, while any of its lines is unacknowledged."""
         self._heard_at: dict[NodeId, float] = {}

@@ -47,12 +47,13 @@ from zray.serialization.exceptions import encode_exception
 
 from ..actor_manager.lasting_nodes import ephemeral_node_error, needs_lasting_node
 from ..actor_manager.manager import Actor, Start
+from ..journals import revival_policy as policy
+from ..journals.in_sync_sets import InSyncSets
+from ..journals.journal_catalog import Catalog, GcsCatalog, LocalCatalog, Snapshot
+from ..journals.journal_claims import Claim, JournalClaims
+from ..journals.revival_texts import delete_advice, why_ahead, why_away, why_ephemeral, why_foreign
+from ..journals.stale_copies import StaleCopies
 from ..processes.loop import SWEEP_S, Condition
-from . import revival_policy as policy
-from .in_sync_sets import InSyncSets
-from .journal_catalog import Catalog, GcsCatalog, LocalCatalog, Snapshot
-from .journal_claims import Claim, JournalClaims
-from .revival_texts import delete_advice, why_ahead, why_away, why_ephemeral, why_foreign
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -89,9 +90,12 @@ class Revival:
         self.catalog = Catalog()
         self.changed = Condition(node.loop)
         """Notified when the catalog has changed, after a claim, and at each tick."""
-        self.claims = None if store is None else JournalClaims(node, store)
-        if store is not None and node.settings.get("cluster") is None:
-            self.catalog = LocalCatalog(store, self._on_records_changed)
+        self.claims: JournalClaims | None = None
+        if store is not None:
+            if node.settings.get("cluster") is None:
+                self.catalog = LocalCatalog(store, self._on_records_changed)
+            tables = node.local_tables, node.shared_tables
+            self.claims = JournalClaims(node.node_id, node.loop, *tables, store, self.catalog)
         self._sets = InSyncSets(lambda actor, changes: node.loop.spawn(self._write(actor, changes)))
         self._keys: dict[ActorId, bytes] = {}
         """The catalog keys of the actors that this node owns."""
@@ -106,11 +110,13 @@ class Revival:
     def join(self, cluster: Cluster) -> None:
         """Open the cluster's catalog, before the node serves any request."""
         node, session = self._node, cluster.gcs.session
-        if self.claims is not None:
-            self.claims.join(cluster)
+        if self.store is not None and self.claims is not None:
             self.catalog = GcsCatalog(
                 session, lambda: node.random_bytes(16).hex(), self._on_records_changed
             )
+            parts = self.store, self.claims.repairs, self.catalog, cluster.journals
+            stale_copies = StaleCopies(cluster.local, *parts, self.present, self.is_away)
+            self.claims.join(cluster.members, cluster.gcs_tables, self.catalog, stale_copies)
         elif node.role is Role.CLIENT:
             self.catalog = GcsCatalog(session, str, self._on_records_changed)
 
@@ -133,6 +139,10 @@ class Revival:
         stored = encode_actor(record.spec, record.lifecycle)
         fields = {"holders": record.holders, "class_id": record.class_id, "details": stored}
         self._sets.track(record.actor, fields)
+
+    async def raise_watermarks(self) -> None:
+        if self.claims and self.claims.stale_copies:
+            await self.claims.stale_copies.raise_watermarks()
 
     def given_up(self, actor: ActorId) -> None:
         """End the record of an actor whose creator has given it up after its claim."""
@@ -541,7 +551,8 @@ class Revival:
         if record is not None and record.state == LIVE and not self.is_away(record):
             return
         assert self.claims is not None
-        if record is not None and self.claims.stale_copies.awaits_holders(record):
+        stale_copies = self.claims.stale_copies
+        if record is not None and stale_copies and stale_copies.awaits_holders(record):
             return
         attempts.next_at = node.loop.now + min(_RETRY_S * 2**attempts.count, _RETRY_MAX_S)
         attempts.count = min(attempts.count + 1, 16)
@@ -578,9 +589,10 @@ class Revival:
     async def _yields(self, record: JournalRecord) -> bool:
         """Return whether another node has a longer copy, from which it will revive the actor."""
         assert self.claims is not None
+        copies = self.claims.stale_copies
         self._reading.add(record.key)
         try:
-            is_shorter = await self.claims.stale_copies.has_longer_copy(record)
+            is_shorter = copies is not None and await copies.has_longer_copy(record)
         except errors.ClusterError:
             return True  # The next attempt knows whether that node is gone.
         finally:
@@ -590,7 +602,7 @@ class Revival:
     async def _class_of(self, store: JournalStore, record: JournalRecord) -> bytes | None:
         code = store.read_code(record.actor).get(record.class_id)
         if code is None and (cluster := self._node.cluster) is not None:
-            code, _job = await cluster.gcs.tables.get_function(record.class_id, record.job["job"])
+            code, _job = await cluster.gcs_tables.get_function(record.class_id, record.job["job"])
         return code
 
     async def _on_journal_missing(

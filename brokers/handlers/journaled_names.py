@@ -27,13 +27,13 @@ from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec, Found, Lifecycle
 
 from ..gcs_client.shared_tables import AddRef, FoundActor
+from ..journals import revival_policy as policy
+from ..journals.journal_catalog import GcsCatalog, Snapshot
+from ..journals.journal_claims import Claim
+from ..journals.revival_policy import Creation
+from ..journals.revival_texts import delete_advice, why_away, why_foreign
 from ..resources.node_resources import read_request
 from ..resources.node_selection import read_where
-from . import revival_policy as policy
-from .journal_catalog import GcsCatalog, Snapshot
-from .journal_claims import Claim
-from .revival_policy import Creation
-from .revival_texts import delete_advice, why_away, why_foreign
 
 if TYPE_CHECKING:
     from ..node import Node
