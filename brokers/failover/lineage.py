@@ -136,10 +136,7 @@ class LineageFailover:
     def _find_late(self, object_id: ObjectId) -> Iterator[None]:
         yield from self._build_indexes([node_of(object_id)])
         self._find(object_id)
-        objects = self._node.objects
-        entry = objects.entries.get(object_id)
-        if entry is not None:
-            objects.reconstruction.request(object_id, entry)
+        self._node.objects.reconstruction.on_lookup_ended(object_id)
         self._late_lookups.discard(object_id)
 
     # -- tasks -------------------------------------------------------------------------------------

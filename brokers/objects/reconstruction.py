@@ -355,6 +355,12 @@ class Reconstruction:
             self._requested.append(lineage)
             self._schedule()
 
+    def on_lookup_ended(self, object_id: ObjectId) -> None:
+        """Repeat the request that recover_lineage() has delayed, perhaps past the last release."""
+        if (entry := self._directory.entries.get(object_id)) is not None:
+            self.request(object_id, entry)
+            self._drop_if_unreferenced(object_id, entry)
+
     def can_reconstruct(self, object_id: ObjectId) -> bool:
         lineage = self.producers.get(object_id)
         return lineage is not None and not lineage.batch.unrepeatable_reason

@@ -100,6 +100,24 @@ def test_the_successor_answers_requests_that_were_pending_when_the_owner_node_di
     world.finish()
 
 
+def test_an_object_that_is_released_during_the_search_for_its_task_is_dropped(trio: Trio) -> None:
+    world, heir = trio.world, trio.nodes[1].objects
+    made = world.put(trio.a, [], large=True)
+    world.send_ref(trio.a, trio.c, made)
+    world.settle()
+    _die(trio, heir=1)
+    heir.reconstruction.recover_lineage = lambda _object: True
+    world.locate(trio.c, made)
+    world.settle()
+    world.drop(trio.c, made)
+    world.settle()
+    assert (heir.entries[made].holders, len(heir.entries[made].waiters)) == ({}, 1)
+    heir.reconstruction.recover_lineage = lambda _object: False
+    heir.reconstruction.on_lookup_ended(made)
+    assert made not in heir.entries
+    world.finish()
+
+
 def test_a_request_fails_with_owner_death_if_there_is_no_successor(trio: Trio) -> None:
     world = trio.world
     made = world.put(trio.a, [], large=True)
