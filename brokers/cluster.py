@@ -191,7 +191,7 @@ class Cluster:
             *(local, self.successors, node.objects.ownership, perform),
             successor=lambda: self.actor_failover.successor(),
             leaves_first=lambda other: self.draining.leaves_first(other),
-            on_announced=lambda: self.actor_failover.refresh_owners(),
+            on_failover_announced=lambda: self.actor_failover.refresh_owners(),
             on_reports_complete=lambda dead: self.lineage_failover.on_reports_complete(dead),
         )
         self.remote_objects: RemoteObjects = RemoteObjects(

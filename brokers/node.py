@@ -181,7 +181,7 @@ class Node:
         self._unread_streams = UnreadStreams()
         self.loop.call_every(SWEEP_S, self._sweep)  # The timers of all components follow this one.
 
-        # Local processes. The layers follow from the lowest up, as in Cluster.
+        # Local processes and their output. The layers follow from the lowest up, as in Cluster.
         self.context, self.inbox, self.peers = io.context, io.inbox, io.peers
         self.processes = Processes()
         self.sender = ProcessSender(

@@ -42,7 +42,6 @@ class RemoteActors:
         self._local.members.spawn_on(peer_messages.KillActor, self._on_kill)
 
     def is_own(self, actor: ActorId) -> bool:
-        """Return whether this node is an actor's owner node, perhaps after a failover."""
         return self._successors.owner_node_of(actor) == self._local.node_id
 
     async def at_owner_node(

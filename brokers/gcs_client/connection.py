@@ -61,7 +61,6 @@ class GcsConnection:
     on_joined: Callable[[int], None]
     """Gets the incarnation after each join."""
     perform_membership: Callable[[], None]
-    """Carries out the pending commands of the membership."""
     on_tick: Callable[[], None]
     """May queue requests, which the periodic work then sends."""
 
@@ -70,7 +69,7 @@ class GcsConnection:
         self._members = self._local.members
         self._membership = self._local.membership
         self.send_local: Callable[[bytes], bool] | None = None
-        """Sends a frame to this node's own GCS process, once it runs one."""
+        """Sends a frame to this node's own GCS process. GcsService sets it when one starts."""
         self.head: NodeId = b""
         """The node of the current or last known leader, or b"" if this node has not met it."""
         self.is_located = False

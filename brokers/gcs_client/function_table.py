@@ -11,6 +11,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Container
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.protocol import knobs, peer_messages
@@ -21,7 +22,9 @@ from ..lineage.local_tables import LocalTables
 from ..peers.members import LocalNode
 from ..processes.registry import Process, Processes
 from ..processes.sender import ProcessSender
-from .tables import GcsTables
+
+if TYPE_CHECKING:
+    from .tables import GcsTables
 
 _log = logging.getLogger(__name__)
 
@@ -50,7 +53,6 @@ class RemoteFunctions:
     _on_code: Callable[[bytes, bytes], None]
     """Stores a function's code, and replies to the workers that wait for it."""
     ended_jobs: Container[str]
-    """The scheduler's set of the jobs that have ended."""
     job_of: Callable[[Process], str]
 
     def __post_init__(self) -> None:

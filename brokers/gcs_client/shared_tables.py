@@ -96,7 +96,7 @@ class SharedTables(Protocol):
 
 @dataclass(eq=False)
 class StandaloneTables:
-    """The shared tables of a node that is not in a cluster."""
+    """The shared tables of a node outside any cluster. GcsTables uses only their find_actor()."""
 
     _loop: Loop
     _local_tables: LocalTables

@@ -18,6 +18,7 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.journal.durable_directory import salvage_advice
@@ -31,8 +32,10 @@ from ..peers.members import LocalNode
 from . import revival_policy as policy
 from .disk_jobs import DiskJobs
 from .journal_catalog import Catalog
-from .journal_replication import JournalReplication
 from .revival_texts import why_stale
+
+if TYPE_CHECKING:
+    from .journal_replication import JournalReplication
 
 _ROUND_S = 1.0
 _WRITE_PAUSE_S = 0.05

@@ -57,8 +57,7 @@ class OwnershipTransfer:
     """Returns this node's successor, b"" if it is unconfirmed, or None if it has none."""
     leaves_first: Callable[[NodeId], bool]
     """Returns whether another node drains, and will not wait for this one."""
-    on_announced: Callable[[], None]
-    """Called when another node has announced a failover."""
+    on_failover_announced: Callable[[], None]
     on_reports_complete: Callable[[list[NodeId]], None]
     """Gets the dead nodes for step 3, which ends with finish_failover()."""
 
@@ -110,7 +109,7 @@ class OwnershipTransfer:
         self._successors.announced(peer, message.dead_nodes)
         self._unconfirmed.update(dict.fromkeys(message.dead_nodes, peer))
         self.tick()
-        self.on_announced()
+        self.on_failover_announced()
 
     def tick(self) -> None:
         """Apply timeouts and changes of the node table, and send the reports that are due."""

@@ -92,7 +92,7 @@ class LostNode(Struct):
     """The number of full nodes among the members just before the loss."""
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class Members(dict[NodeId, Member]):
     """The linked nodes, by node id."""
 
@@ -210,12 +210,11 @@ class Members(dict[NodeId, Member]):
 
     def fence(self, sender: bytes) -> None:
         """Make all later messages follow those that have been sent for a process so far."""
-        barrier = self.barrier
-        if self.links.has_backlog or barrier.waiting_bytes:
+        if self.links.has_backlog or self.barrier.waiting_bytes:
             for node, member in self.items():
                 self.links.fence(member.link, sender)
-                if node in barrier.waiting_bytes:
-                    barrier.admit(node, partial(self.links.fence, member.link, sender))
+                if node in self.barrier.waiting_bytes:
+                    self.barrier.admit(node, partial(self.links.fence, member.link, sender))
 
     async def request(
         self, node: NodeId, message: Request, reply_type: type[R], timeout_s: float = math.inf

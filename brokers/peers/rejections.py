@@ -56,7 +56,6 @@ class Rejections:
     _inbox: PeerInbox
     _relays: Relays
     cluster_version: Callable[[], int]
-    """Returns the version that a peer's release must support."""
     on_banned: Callable[[NodeId, str], None]
     """Gets a banned peer and the reason, and drops it as a member."""
 

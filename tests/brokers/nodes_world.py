@@ -188,7 +188,7 @@ class FakeCluster(Cluster):
             perform,
             successor=lambda: None,
             leaves_first=lambda _node: False,
-            on_announced=lambda: None,
+            on_failover_announced=lambda: None,
             on_reports_complete=lambda dead_nodes: transfer.finish_failover(dead_nodes),
         )
         self.remote_objects = RemoteObjects(

@@ -27,7 +27,7 @@ class World:
             *(local, Mock(), Mock(objects_at_risk=lambda: [ROW]), lambda: None),
             successor=lambda: self.successor,
             leaves_first=lambda _node: False,
-            on_announced=Mock(),
+            on_failover_announced=Mock(),
             on_reports_complete=Mock(),
         )
 

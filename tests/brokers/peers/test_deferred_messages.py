@@ -64,6 +64,7 @@ class World:
             members=Members(Mock(), Mock(), self.membership, Mock(), Mock()),
             deferred_messages=DeferredMessages(self._catch_up),
         )
+        self.cluster.members.refuse = lambda _peer, error: pytest.fail(repr(error))
         self.dispatcher = Dispatcher(
             *(self.cluster, Mock(), Mock(ban=lambda _sender, why: self.shut_out.append(why))),
             self.cluster.deferred_messages,
