@@ -101,4 +101,11 @@ SIMULATED = (
         "if releases and (unread := {}):",
         _PAUSED,
     ),
+    Fault(
+        "simulated links: a message overtakes the ADD_REF of its iteration",
+        "brokers/cluster.py",
+        "perform_objects(node) if node.objects.commands else None",
+        "None",
+        _TRAFFIC,
+    ),
 )
