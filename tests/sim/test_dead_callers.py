@@ -372,7 +372,7 @@ def test_a_request_whose_handler_fails_on_another_node_gets_an_error(cluster, mo
     monkeypatch.setattr(liveness, "on_peer_request", fail)
     head, node = cluster.start(), cluster.start()
     members = head.cluster.members
-    monkeypatch.setattr(node.cluster, "refuse", lambda _peer, _error: None)
+    monkeypatch.setattr(node.cluster.members, "refuse", lambda _peer, _error: None)
     cluster.run_until(lambda: node.node_id in members)
     head.loop.call_at(head.loop.now, lambda: head.loop.spawn(ask()))
     assert "not today" in cluster.run_until(lambda: cluster.notes)[0]
