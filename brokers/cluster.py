@@ -666,8 +666,8 @@ class Cluster:
 
     def is_available(self, other: bytes) -> bool:
         """Return whether an actor can restart on a node: it is reachable and not draining."""
-        is_linked = other in self.members and other not in self.draining.others
-        return is_linked or other == self.node.node_id
+        is_own = other == self.node.node_id
+        return is_own or (other in self.members and other not in self.draining.others)
 
     def _disconnected(self, link: bytes, reason: str) -> None:
         for member in list(self.members.values()):

@@ -50,9 +50,8 @@ class WorkerFailover:
     def on_owner_node_lost(self, member: Member) -> None:
         """Kill the workers that a lost node had leased, except those whose actors may fail over."""
         owner_node, now = member.node, self._node.loop.now
-        may_fail_over = member.role is Role.NODE and self._cluster.successors.has_live_owner(
-            owner_node
-        )
+        successors = self._cluster.successors
+        may_fail_over = member.role is Role.NODE and successors.has_live_owner(owner_node)
         workers = self._node.scheduler.remote_grants.node_lost(
             owner_node, keeps_actors=may_fail_over
         )

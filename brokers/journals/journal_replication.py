@@ -401,9 +401,8 @@ class JournalReplication:
                 replica.cursor.rewind()  # Earlier parts may be lost.
             if reason.startswith(_DAMAGED):
                 replica.is_complete = False
-            is_from_owner = reason == _NOT_PLACED_HERE and peer == self._successors.owner_node_of(
-                actor
-            )
+            owner_node = self._successors.owner_node_of(actor)
+            is_from_owner = reason == _NOT_PLACED_HERE and peer == owner_node
             if is_from_owner and self._sender.process_of(replica.worker) is None:
                 self.stop(actor)  # The actor has moved, or else its owner node will ask again.
         elif self._manager.journal_node_of(actor) == peer:

@@ -72,14 +72,13 @@ class StaleCopies:
 
     async def raise_watermarks(self, pause_s: float = 0.0) -> None:
         """Record the progress of the journals whose primary copy is on this node."""
-        store = self._store
-        for record in [copy.record for copy in store.manifests.values()]:
+        for record in [copy.record for copy in self._store.manifests.values()]:
             if record.state != LIVE or self.is_away(record):
                 continue  # A write would conflict with a claim.
             with contextlib.suppress(OSError, DamagedFileError, errors.GcsError):  # It stays low.
                 if (calls := self._safe_calls(record)) > record.watermark:
                     if record.is_durable:  # A compaction may just have renamed the journal.
-                        await self._disk.run(partial(store.sync, record.actor))
+                        await self._disk.run(partial(self._store.sync, record.actor))
                     await self._catalog.update(record.key, record.actor, {"watermark": calls})
                     await self._local.loop.sleep(pause_s)
 

@@ -69,7 +69,7 @@ class LineageReplicas:
     copies: int
     """The number of backups that a full node keeps."""
     is_successor_registered: Callable[[], bool]
-    """Returns whether the GCS names the first backup as the successor."""
+    """Returns whether the GCS has confirmed the successor, or this node's lease has expired."""
     on_first_backup_changed: Callable[[], None]
 
     def __post_init__(self) -> None:
@@ -110,10 +110,9 @@ class LineageReplicas:
         """Delete the replicas of an ended job's lineage."""
         self.replication.job_ended(job)
         self._perform()
+        dead_incarnations = self._local.membership.dead_incarnations
         for (node, incarnation), replicas in list(self.replicas.items()):
-            if job in replicas and incarnation <= self._local.membership.dead_incarnations.get(
-                node, 0
-            ):
+            if job in replicas and incarnation <= dead_incarnations.get(node, 0):
                 # The dead writer can't send LINEAGE_ENDED.
                 self.handle_lineage_ended(node, peer_messages.LineageEnded(incarnation, job))
 
@@ -217,10 +216,8 @@ class LineageReplicas:
             if len(blob) <= LINK_FRAME_BYTES_MAX:  # A larger blob is skipped and leaves a gap.
                 positions.append(position)
                 blobs.append(blob)
-        incarnation, bytes_max = (
-            self._local.membership.incarnation,
-            self._local_tables.lineage_bytes_max,
-        )
+        incarnation = self._local.membership.incarnation
+        bytes_max = self._local_tables.lineage_bytes_max
         if size and not self._local.members.send(
             command.node,
             peer_messages.Lineage(incarnation, command.job, [*positions, end], bytes_max),

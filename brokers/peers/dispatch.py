@@ -37,7 +37,7 @@ _NO_QUERIES = "a gateway may not query a remote driver"
 
 @dataclass(eq=False)
 class Dispatcher:
-    """The entry of all messages of other nodes."""
+    """Validates the messages of other nodes, and passes each to its handler."""
 
     _local: LocalNode
     _relays: Relays

@@ -312,7 +312,7 @@ class Members(dict[NodeId, Member]):
 
 
 class LocalNode(Struct, frozen=True):
-    """What every part of a cluster node may know of that node."""
+    """This node's identity, event loop and view of the cluster, which its components share."""
 
     node_id: NodeId
     role: Role

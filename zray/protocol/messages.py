@@ -1445,7 +1445,7 @@ class EventsRequest(Control, tag=90):
 
 
 class CodeSearch(IntEnum):
-    """Which data a process scans for code IDs (brokers/handlers/code_collector.py)."""
+    """The data that the code collector scans for code IDs (brokers/handlers/code_collector.py)."""
 
     SPECS = 0
     VALUES = 1
