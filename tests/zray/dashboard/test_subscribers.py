@@ -56,7 +56,6 @@ class Source:
 @pytest.fixture(autouse=True)
 def short_rounds(monkeypatch):
     monkeypatch.setattr(subscribers, "ROUND_S", 0.001)
-    monkeypatch.setattr(subscribers, "SILENT_S", 0.01)
 
 
 def read(event):
@@ -133,7 +132,8 @@ def test_subscribers_share_one_poll_and_a_slow_one_is_resynchronized():
     within_limit(story)
 
 
-def test_a_stalled_or_dead_node_is_reported_until_it_answers():
+def test_a_stalled_or_dead_node_is_reported_until_it_answers(monkeypatch):
+    monkeypatch.setattr(subscribers, "SILENT_S", 0.01)
     source = Source()
 
     async def story():
@@ -143,6 +143,7 @@ def test_a_stalled_or_dead_node_is_reported_until_it_answers():
         while "lost" not in (message := read(await anext(messages))):
             pass
         assert "has not answered" in message["lost"]
+        monkeypatch.setattr(subscribers, "SILENT_S", LIMIT_S)  # A slow thread is no further stall.
         source.goes_on.set()
         while "lost" in read(await anext(messages)):
             pass
