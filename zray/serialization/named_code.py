@@ -19,14 +19,12 @@ from . import blob, class_cache, closures
 
 _FRAME_BYTES = 64 << 10
 """From this size on, pickle may start a new frame between an opcode and its operands."""
-_UTF8 = rb"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}"
-"""The lengths must be exact, because the opcodes after a string look like continuation bytes."""
-_STRING = rb"\x8c.((?:[!-~]++|%b)+)\x94" % _UTF8
-"""SHORT_BINUNICODE with a text that may be a name, and MEMOIZE."""
+_STRING = re.compile(rb"\x8c(?=[^\0][!-~\xc2-\xf4])")
+"""SHORT_BINUNICODE with a text that may be a name. A match is one byte long, so that data that
+equals the opcode cannot hide the string after it."""
+_MEMOIZE = b"\x94"
 _GLOBAL = b"\x93\x94"
 """STACK_GLOBAL and MEMOIZE. The name comes directly before them, and the module anywhere before."""
-_STRINGS = re.compile(_STRING, re.DOTALL)
-_NAMES = re.compile(_STRING + _GLOBAL, re.DOTALL)
 _MEMOIZED_NAME = re.compile(_GLOBAL + rb"(?:(?<=h...)|(?<=j.{6}))", re.DOTALL)
 """BINGET or LONG_BINGET, if the data has had the same string as the name."""
 _DIGESTS = re.compile(rb"\x83.zC.(.{%d})" % CODE_ID_BYTES, re.DOTALL)
@@ -52,7 +50,7 @@ def named_in(data: bytes | memoryview) -> list[Any]:
     for digest in _DIGESTS.findall(pickled):
         found.extend(class_cache.classes_of(digest) or (closures.template_of(digest),))
     if any(each is getattr for each in found):  # It loads a method, or the member of an enum.
-        names = _decoded(_STRINGS.findall(pickled))
+        names, _globals = _strings_in(pickled)
         found = [each for each in found if each is not getattr]
         classes = [base for each in found if isinstance(each, type) for base in each.__mro__]
         found += (vars(cls)[name] for cls in classes for name in names.intersection(vars(cls)))
@@ -60,7 +58,7 @@ def named_in(data: bytes | memoryview) -> list[Any]:
 
 
 def _globals_in(pickled: bytes) -> list[Any]:
-    strings, names = _decoded(_STRINGS.findall(pickled)), _decoded(_NAMES.findall(pickled))
+    strings, names = _strings_in(pickled)
     modules = [sys.modules[each] for each in filter(sys.modules.__contains__, strings)]
     alternatives = [{name} for name in names]
     if _MEMOIZED_NAME.search(pickled):
@@ -75,8 +73,23 @@ def _globals_in(pickled: bytes) -> list[Any]:
     return found
 
 
-def _decoded(strings: list[bytes]) -> set[str]:
-    return {*b" ".join(strings).decode(errors="replace").split()}
+def _strings_in(pickled: bytes) -> tuple[set[str], set[str]]:
+    """Return the short strings of a pickle, and those of them that name a global."""
+    strings = set[str]()
+    names = set[str]()
+    for match in _STRING.finditer(pickled):
+        start = match.end() + 1
+        end = start + pickled[start - 1]
+        if not pickled.startswith(_MEMOIZE, end):
+            continue
+        try:
+            text = pickled[start:end].decode()
+        except UnicodeDecodeError:
+            continue  # It is data, followed by opcodes.
+        strings.add(text)
+        if pickled.startswith(_GLOBAL, end + 1):
+            names.add(text)
+    return strings, names
 
 
 def _member(owner: Any, name: str) -> Any:

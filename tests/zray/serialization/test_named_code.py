@@ -44,6 +44,9 @@ LEAVES = st.one_of(
 
 @given(st.lists(LEAVES, max_size=8))
 @example(["é", Order])
+@example([140, Order])  # The number equals the opcode of a string.
+@example([140, 195, Order])
+@example([[*map(str, range(138))], Order, CODE[-1]])  # So does the module's index in the memo.
 def test_the_result_has_all_that_a_load_looks_up(value):
     class Recorder(pickle.Unpickler):
         def find_class(self, module, name):
