@@ -59,6 +59,7 @@ from .objects.ownership_transfer import OwnershipTransfer
 from .objects.remote_objects import RemoteObjects
 from .peers.acl_sync import KeyListSharing
 from .peers.deferred_messages import DeferredMessages
+from .peers.direct_links import DirectLinks
 from .peers.dispatch import Dispatcher
 from .peers.members import TASKS, LocalNode, LostNode, Member, Members
 from .peers.membership import (
@@ -170,6 +171,12 @@ class Cluster:
             admit_from_gateway=lambda peer, sealed: self.rejections.gateways.admit(peer, sealed),
             refuse=node.refuse,
             end=self._end_unread,
+            resend_from_links=lambda process: self.direct_links.resend_all(process),
+            has_links=lambda process: process in self.direct_links.by_process,
+        )
+        self.direct_links: DirectLinks = DirectLinks(
+            *(local, node.processes, node.sender, node.workers, self.relays, io.link_port),
+            random_bytes=node.random_bytes,
         )
         self.rejections: Rejections = Rejections(
             local, self.inbox, self.relays, lambda: node.version.current, self.node_lost
@@ -289,7 +296,7 @@ class Cluster:
         for part in (
             *(self.key_list_sharing, self.relays, self.gcs_service, self.remote_functions),
             *(self.remote_objects, self.lineage, self.actor_failover, self.draining),
-            *(self._shard_moves, self),
+            *(self._shard_moves, self.direct_links, self),
         ):
             node.loop.call_every(SWEEP_S, part.tick)
 
@@ -470,6 +477,7 @@ class Cluster:
         """Assert the invariants of the state machines that only a cluster has."""
         self.membership.check()
         self.members.barrier.check()
+        self.direct_links.check()
         self.lease_enforcement.leases.check()
         self.lease_enforcement.fences.check()
         self.gcs.session.check()
@@ -692,6 +700,7 @@ class Cluster:
         member = self.members.pop(peer)
         self._drop_second_links(member)
         self.links.drop(member.link)
+        self.direct_links.node_lost(peer)
         node = self.node
         for stream in member.streams:
             if self.membership.is_dead(peer):
@@ -774,6 +783,7 @@ class Cluster:
         """Leave the cluster and stop a local GCS process. `all_ended` means that no worker is
         alive.
         """
+        self.direct_links.close()
         self.lease_enforcement.close(all_ended=all_ended and self.role is Role.NODE)
         self.gcs.close()
         self.links.flush()

@@ -13,6 +13,7 @@ from msgspec import Struct
 if TYPE_CHECKING:
     from zray.host.resources import NodeResources
     from zray.journal.journal_store import JournalStore
+    from zray.net.link_port import LinkPort
     from zray.net.node_sockets import Context, NodeRouter, ProcessDealers
     from zray.net.peer_inbox import PeerInbox
     from zray.net.peer_links import PeerLinks
@@ -77,3 +78,5 @@ class ClusterIO(Struct):
     """The address at which other nodes reach the object transfer port."""
     has_room_for_peer: Callable[[], bool]
     """Returns whether the process has the descriptors for one more peer."""
+    link_port: LinkPort | None = None
+    """None if the node's processes get no direct links."""

@@ -676,6 +676,7 @@ class Node:
             "role": self.role,
             "spin": self._may_spin,
             "in_cluster": bool(self.objects.node_id),
+            "direct_links": self.cluster is not None and self.cluster.direct_links.port is not None,
             "is_ephemeral": self.is_ephemeral(self.node_id),
         }
         stream.queue(encode(messages.Welcome(welcome)), descriptors)

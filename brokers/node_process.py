@@ -331,14 +331,15 @@ def _open_cluster_io(
     """Open the sockets and the transfer thread for talking to other nodes.
 
     Args:
-        settings: ``host`` is the address to bind. ``port`` and ``bulk_port`` are 0 for any free
-            port. ``advertise`` and ``bulk_advertise`` are the "HOST" or "HOST:PORT" by which other
-            nodes reach those ports. With ``outbound_only`` the node advertises neither.
+        settings: ``host`` is the address to bind. ``port``, ``bulk_port`` and ``direct_port`` are 0
+            for any free port. ``advertise`` and ``bulk_advertise`` are the "HOST" or "HOST:PORT" by
+            which other nodes reach the first two. With ``outbound_only`` the node advertises none.
         keys: the cluster's keys, or None if the cluster is confined to this host.
         key_role: the role of the key that this node presents.
     """
     from zray.host.resources import detect_cpus
     from zray.net import addresses
+    from zray.net.link_port import LinkPort
     from zray.net.link_routes import Routes
     from zray.net.peer_dealers import LINK_ZERO_COPY_BYTES_MIN, PeerDealers
     from zray.net.peer_inbox import PeerInbox
@@ -393,6 +394,7 @@ def _open_cluster_io(
         has_transfer_connection=bulk.has_connection_from,
         is_gateway=node.role is Role.GATEWAY,
     )
+    has_links = node.role is Role.NODE and settings.get("direct_links", True)
     return ClusterIO(
         context=context,
         inbox=PeerInbox(routes, links),
@@ -401,6 +403,7 @@ def _open_cluster_io(
         bulk=bulk,
         bulk_address=bulk_address,
         has_room_for_peer=has_room_for_peer,
+        link_port=LinkPort(host, settings.get("direct_port", 0)) if has_links else None,
     )
 
 

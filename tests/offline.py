@@ -26,7 +26,11 @@ class OfflineConnection(Connection):
         self.woken = []
         self.wakeup = SimpleNamespace(set=lambda: self.woken.append(None))
         self.transport = SimpleNamespace(
-            needs_retry=False, is_held=False, was_interrupted=False, backlogged_channels=0
+            needs_retry=False,
+            is_held=False,
+            was_interrupted=False,
+            backlogged_channels=0,
+            arrived=[],
         )
         self.rpc_stream = SimpleNamespace(unsent=[])
 

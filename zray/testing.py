@@ -144,6 +144,7 @@ class Cluster:
         voter: bool = False,
         transfer_lanes: int | None = None,
         encrypt_objects: bool | None = None,
+        direct_links: bool | None = None,
     ) -> TestNode:
         """Start a node, and return when all nodes know each other.
 
@@ -160,6 +161,7 @@ class Cluster:
             transfer_lanes: the most connections and threads that carry objects to one node.
             encrypt_objects: with False, a node of a cluster with keys sends large objects in the
                 clear to the nodes that chose it too.
+            direct_links: with False, all calls to and from this node pass through its own process.
 
         Raises:
             OptionError: a value is invalid.
@@ -173,7 +175,11 @@ class Cluster:
             "labels": labels or {},
             "object_store_memory": object_store_memory,
         }
-        transfers = {"transfer_lanes": transfer_lanes, "encrypt_objects": encrypt_objects}
+        transfers = {
+            "transfer_lanes": transfer_lanes,
+            "encrypt_objects": encrypt_objects,
+            "direct_links": direct_links,
+        }
         # Ignore environment variables and configuration files, so that tests are reproducible.
         resolved = config.resolve(
             options | transfers, environ={}, directory=os.sep, called="Cluster.add_node()"

@@ -222,6 +222,7 @@ def _handle_last_rpcs(node: Node, process: Process, stream: Channel) -> None:
         node.handle_rpc(process, packed)
     node.deferred_calls.flush_process(process)
     if node.cluster is not None:
+        node.cluster.direct_links.process_died(process)
         node.cluster.relays.flush_process(process)
     stream.close()
 

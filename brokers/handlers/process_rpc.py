@@ -269,6 +269,19 @@ def _current_holder(node: Node, holder: ProcessId) -> ProcessId:
     return node.objects.ownership.owner_node(holder) if holder == node_of(holder) else holder
 
 
+@_handles(messages.OpenLink)
+def _open_link(node: Node, process: Process, rpc: messages.OpenLink) -> None:
+    if node.cluster is None:
+        raise errors.RemoteProtocolError("OPEN_LINK on a node without a cluster")
+    node.cluster.direct_links.open(process, rpc)
+
+
+@_handles(messages.CloseLink)
+def _close_link(node: Node, process: Process, rpc: messages.CloseLink) -> None:
+    if node.cluster is not None:
+        node.cluster.direct_links.on_closed(process, rpc)
+
+
 @_handles(messages.AddRef)
 def _add_ref(node: Node, process: Process, rpc: messages.AddRef) -> None:
     object_ids = rpc.objects

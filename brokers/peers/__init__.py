@@ -14,6 +14,7 @@ Files (P = pure state machine, S = does I/O):
     validation.py         P  validates and authorizes the messages of other nodes
     authorization.py      P  restricts what the processes of clients and gateways may send
     relay.py              S  relays messages between the processes of two nodes
+    direct_links.py       S  sets up, watches and ends the direct links of such processes
     fan_in.py             P  lets the replies to a fan-out of calls share a packet
     borrow_barrier.py     P  delays messages until borrowed references are acknowledged
     lineage_barrier.py    P  holds messages back until their references' lineage is replicated

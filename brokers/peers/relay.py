@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from zray.errors import RemoteProtocolError
@@ -90,6 +91,9 @@ class Relays:
     """Gets a local process and the error of its malformed envelope."""
     end: Callable[[ProcessId], None]
     """Called with a local process whose incoming backlog exceeds the limit."""
+    resend_from_links: Callable[[Process], None]
+    """Relays the messages of a process whose arrival over a direct link is not certain yet."""
+    has_links: Callable[[ProcessId], bool]
 
     def __post_init__(self) -> None:
         self._loop = self._local.loop
@@ -125,6 +129,7 @@ class Relays:
                 self.forward(process, forwards)
                 forwards = []
             if (rpc := bytes(packed)).startswith(_ORDERED, 1):
+                self.resend_from_links(process)
                 self._members.fence(process.process_id)
             yield rpc
         if forwards:
@@ -359,7 +364,8 @@ class Relays:
             raise BreachError(str(error)) from None
         if len(sealed) > 1 and len(undelivered) > 1:
             called = [relay.destination_of(each) for each in sealed if relay.kind_of(each) == _CALL]
-            living = filter(self._processes.by_id.__contains__, called)
+            # A reply that takes a direct link would keep the others waiting.
+            living = filterfalse(self.has_links, filter(self._processes.by_id.__contains__, called))
             self._fan_in.on_calls(relay.source_of(sealed[0]), living, self._loop.now)
 
     def flush_deliveries(self) -> None:

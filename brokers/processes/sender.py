@@ -103,6 +103,18 @@ class ProcessSender:
         elif process:
             self.notify(process_id, message)
 
+    def pass_descriptors(
+        self, process: Process, message: messages.Control, descriptors: tuple[int, ...]
+    ) -> bool:
+        """Send descriptors on a control channel, unless that has a backlog. May raise OSError."""
+        stream = process.control_channel
+        if stream.outbound:
+            return False
+        stream.queue(encode(message), descriptors)
+        if stream.outbound_bytes:
+            self._loop.modify(stream.fileno(), READABLE | WRITABLE)
+        return True
+
     def reply(self, process: Process, value: Any, error: Exception | None = None) -> None:
         """Reply to an RPC on the stream that it came from."""
         if process.rpc_stream is None:

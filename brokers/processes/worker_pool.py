@@ -50,6 +50,7 @@ class WorkerProcess:
     """One forked worker."""
 
     __slots__ = (
+        "around_read",
         "buffers",
         "env",
         "exec_error",
@@ -76,6 +77,8 @@ class WorkerProcess:
         self.env = env
         self.pid = 0
         self.pipes = pipes
+        self.around_read: Callable[[], object] = bool
+        """Called before and after each read of those pipes."""
         self.buffers = {pipe: LineBuffer(_LINE_BYTES_MAX) for pipe in pipes}
         self.label = ""
         self.status: int | None = None
@@ -93,6 +96,13 @@ class WorkerProcess:
     @property
     def has_partial_line(self) -> bool:
         return any(each.has_partial_line for each in self.buffers.values())
+
+    def read(self, pipe: int) -> bytes:
+        self.around_read()
+        try:
+            return os.read(pipe, _LINE_BYTES_MAX)
+        finally:
+            self.around_read()
 
 
 class WorkerPool:
@@ -274,7 +284,7 @@ class WorkerPool:
 
     def _read_output(self, worker: WorkerProcess, descriptor: int) -> None:
         try:
-            data = os.read(descriptor, _LINE_BYTES_MAX)
+            data = worker.read(descriptor)
         except BlockingIOError:
             return
         if not data:
@@ -295,7 +305,7 @@ class WorkerPool:
             # Read at most a full pipe, so that a worker that prints endlessly cannot stall the
             # node.
             for _ in range(_PIPE_READS_MAX):
-                data = os.read(descriptor, _LINE_BYTES_MAX)
+                data = worker.read(descriptor)
                 if not data:
                     break  # The poll will report the end of file.
                 self._emit_lines(worker, descriptor, worker.buffers[descriptor].feed(data))

@@ -181,6 +181,7 @@ def _cluster(node: Node, _arguments: dict[str, Any]) -> dict[str, Any] | None:
         "silent": sorted(cluster.rejections.silent),
         "security": _security(cluster),
         "transfers": cluster.remote_objects.statistics(),
+        "direct_links": cluster.direct_links.statistics(),
         "lineage": cluster.lineage.statistics(),
         "successor": cluster.successor_registration.successor.hex(),
         "resources": _resources(node, {}),

@@ -201,6 +201,8 @@ class FakeCluster(Cluster):
             admit_from_gateway=None,
             refuse=None,
             end=None,
+            resend_from_links=lambda _process: None,
+            has_links=lambda _process: False,
         )
         self.journals = cast("Any", self)
         self.answered: list[tuple[bytes, int]] = []

@@ -41,6 +41,7 @@ _PACKAGES = {
     "msgpack": (1, 1),
     "msgspec": (0, 23),
     "cloudpickle": (3, 1),
+    "cryptography": (46, 0),
     "numpy": (1, 26),
     "pathspec": (1, 0),
     "psutil": (6, 0),

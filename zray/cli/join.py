@@ -69,7 +69,7 @@ def node_settings(resolved: Mapping[str, Any]) -> dict[str, Any]:
         settings["advertise"] = advertise
     for name in (
         *("bulk_port", "bulk_advertise", "voter", "drain_s"),
-        *("transfer_lanes", "encrypt_objects", "plain_port"),
+        *("transfer_lanes", "encrypt_objects", "plain_port", "direct_links", "direct_port"),
     ):
         if name in resolved:
             settings[name] = resolved[name]

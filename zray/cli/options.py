@@ -147,6 +147,21 @@ EncryptObjects = Annotated[
         " only on a trusted network. Default: true.",
     ),
 ]
+DirectLinks = Annotated[
+    str | None,
+    typer.Option(
+        metavar="true|false",
+        help="With false, all calls between nodes pass through the nodes' own processes, which is"
+        " slower. Default: true.",
+    ),
+]
+DirectPort = Annotated[
+    int | None,
+    typer.Option(
+        metavar="PORT",
+        help="TCP port for direct links between callers and actors. Default: a free port.",
+    ),
+]
 PlainPort = Annotated[
     int | None,
     typer.Option(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from zray.cli.journal_copies import under_replicated
@@ -225,6 +226,8 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
         leader = report["cluster"]["gcs"] or "no node at the moment"
         console.print(f"  tables: at {', '.join(sorted(voters))}, led by {leader}")
     console.print(f"  objects: {_transfer_mode(report['all_nodes'])}", markup=False)
+    for line in _direct_links(report["status_of"]):
+        console.print(f"  direct links: {line}", markup=False, soft_wrap=True)
     totals = report["cluster"]["resources"]
     console.print(
         "  all nodes: "
@@ -275,6 +278,32 @@ def _transfer_mode(rows: list[dict[str, Any]]) -> str:
     counts = sorted({row["transfer_lanes"] for row in known})
     span = f"{counts[0]} to {counts[-1]}" if len(counts) > 1 else str(counts[0])
     return f"{mode}; transfer_lanes is {span}"
+
+
+def _direct_links(status_of: dict[str, Any]) -> Iterator[str]:
+    """Yield the number of links, and each reason why calls take the slower relay."""
+    rows = {
+        node: row
+        for node, status in status_of.items()
+        if (row := (status["cluster"] or {}).get("direct_links"))
+        and status["cluster"]["role"] == "node"
+    }
+    if rows:
+        off = [node for node, row in rows.items() if not row["port"]]
+        count = sum(row["open"] for row in rows.values()) // 2
+        yield (
+            "off"
+            if len(off) == len(rows)
+            else f"{count} open" + "".join(f", off on {each}" for each in off)
+        )
+    for node, row in rows.items():
+        if row["error"]:
+            yield f"node {node} has no certificate ({row['error']}), so its calls take the relay"
+        for other, error in row["blocked"].items():
+            yield (
+                f"node {node} cannot connect to the direct port of node {other} ({error}), so their"
+                " calls take the slower relay: open that port, or set --direct-port"
+            )
 
 
 def _cluster_totals(statuses: list[dict[str, Any]]) -> str:

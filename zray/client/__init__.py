@@ -9,6 +9,7 @@ CoreWorker (core_worker.py) assembles these parts. Each one is given only those 
     sender.py              flushes the session's outbox
     receiver.py            reads messages in the thread that waits for them
     rpc.py                 request and reply with the node
+    direct_links.py        takes the connections to processes of other nodes
     object_waiter.py       waits until objects are ready
     store_client.py        writes and reads values in the node's shared memory
     get.py                 get()

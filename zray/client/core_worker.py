@@ -17,6 +17,7 @@ from zray.client.arguments import EagerBudget
 from zray.client.connection import Connection
 from zray.client.deadlines import Deadlines
 from zray.client.deferred_calls import DeferredCalls
+from zray.client.direct_links import DirectLinks
 from zray.client.function_table import FunctionTable
 from zray.client.get import Getter
 from zray.client.handover import Ending, Handover
@@ -91,6 +92,7 @@ class CoreWorker:
             connection, timers, sender, requests=requests, hooks=hooks
         )
         self.rpc = self.rpc_type(connection, sender, requests)
+        self.direct_links = DirectLinks(connection, sender)
 
         # Objects.
         self.waiter = ObjectWaiter(connection, sender, receiver, hooks=hooks)
@@ -295,4 +297,5 @@ class CoreWorker:
     def after_fork(self) -> None:
         """Detach a forked child from its parent's session."""
         self.connection.after_fork()
+        self.sender.links.by_peer.clear()
         self.objects.after_fork()

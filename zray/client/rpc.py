@@ -92,6 +92,7 @@ class RpcClient:
                 with connection.send_lock:
                     try:
                         packed = encode(rpc)
+                        self._sender.links.rpcs += 1
                         steps = (partial(in_flight.append, request), then)
                         connection.rpc_stream.send([packed], partial(run_all, map(called, steps)))
                     except OSError as error:

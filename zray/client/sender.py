@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING
 
 from zray.client.unhandled_errors import REPEAT_INTERVAL_S
 from zray.interrupts.atomic import called, run_all
+from zray.net.link_table import LinkTable
+from zray.net.output_pipes import has_unread_output
 from zray.protocol import messages, relay
 from zray.session.outbox import RPC_STREAM
 
@@ -63,19 +65,30 @@ class Sender:
         self.forwarded: list[bytes | BufferChain] = []
         """The FORWARD messages of the current flush, for remote processes, and the reports after
         them."""
+        self.links = LinkTable(
+            connection.process,
+            connection.transport.arrived,
+            relay=self._forward,
+            tell_node=self.forwarded.append,
+            on_closed=timers.arm,
+            has_unread_output=has_unread_output if connection.role == "worker" else bool,
+            clock=time.monotonic,
+        )
         # Finalizers append to these two, because they must not take a lock.
         self.dropped_generators: deque[Stream] = deque()
         self.dropped_maps: deque[tuple[list[TaskBatch], frozenset[int]]] = deque()
         self.unsent: tuple[Sized, ...] = (
             *session.flushable,
             self.forwarded,
+            self.links.closed,
             connection.rpc_stream.unsent,
             self.dropped_maps,
             self.dropped_generators,
             self._unhandled,
         )
         """If all of these are empty, flush() has nothing to do in a driver."""
-        connection.transport.forward = self._forward
+        may_link = connection.welcome.get("direct_links")
+        connection.transport.forward = self.links.send if may_link else self._forward
 
     def notify(self, rpc: messages.Rpc) -> None:
         """Send a one-way message to the node, after everything that is already queued."""
@@ -224,6 +237,8 @@ class Sender:
                 lock.release()
             if session.needs_tick:
                 timers.session_changed()
+            if self.links.closed:
+                self.links.report_closed()
             if calls or connections or connection.rpc_stream.unsent or self._requests.prefetches:
                 self._send_calls(calls, connections)
             elif not (count or self.forwarded or references.garbage or references.unwanted):
@@ -292,6 +307,8 @@ class Sender:
             prefetches, steps = self._requests.take_prefetches()
             outgoing += prefetches
             dequeue = partial(run_all, map(called, (dequeue, *steps)))
+        if self.links.by_id:
+            self.links.before_rpcs(outgoing)
         try:
             connection.rpc_stream.send(outgoing, dequeue)
         except OSError as error:

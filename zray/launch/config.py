@@ -305,6 +305,10 @@ SETTINGS: dict[str, Setting] = {
     "plain_port": Setting(
         _port, "cluster", "with encrypt_objects=false: TCP port for those objects; 0: any free port"
     ),
+    "direct_links": Setting(
+        _boolean, "cluster", "false: all calls between nodes pass through the nodes' own processes"
+    ),
+    "direct_port": Setting(_port, "cluster", "TCP port for direct links; 0: any free port"),
     "keys": Setting(text, "cluster", "directory of the cluster's keys, or none"),
     "lease_s": Setting(
         seconds_between(NODE_LEASE_S_MIN, 600),

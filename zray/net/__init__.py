@@ -42,6 +42,15 @@ Between hosts:
     transfer_sockets.py    The bulk port and the lanes, which carry chunks of objects.
     versions.py            The package versions that nodes compare.
 
+Between two processes on different nodes:
+
+    link_table.py          Orders their messages over a direct link and the relay.
+    resend_log.py          The unacknowledged messages of a link, which the node can resend.
+    link_sockets.py        The TLS connections of a process's links.
+    link_port.py           The port at which a node accepts links, and its dialling.
+    tls.py                 The certificates and contexts of links.
+    output_pipes.py        Finds printed lines that a message on a link would overtake.
+
 Kernel helpers:
 
     fds.py                 Descriptor reserves, and cleanup after a fork.

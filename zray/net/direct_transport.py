@@ -25,6 +25,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import atomically, called, move, run_all
@@ -45,6 +46,10 @@ from .send_buffer import READ_BYTES, SEND_BYTES
 from .spin import spinning
 from .unix_stream import Listener, same_user
 from .zmtp import LAST_SHORT, MORE, Message, frame, message_frames, parse_ready, ready
+
+if TYPE_CHECKING:
+    from .link_sockets import LinkSockets
+    from .link_table import LinkTable
 
 _ACCEPTS_MAX = knobs.waits(64, tiny=4)
 """The connections that one poll accepts. Further ones wait for the next poll."""
@@ -73,7 +78,7 @@ class DirectTransport:
         """Received messages as (sender, header, payloads). Each is removed after it was handled."""
         self.malformed = 0
         self.forward: Callable[[bytes, list[bytes], Callable[[int], object]], bool] = _no_route
-        """Passes a message for a remote process to the local node. The client sets it."""
+        """Sends a message to a remote process. The client sets it."""
         self._secret = b""
         self._node = b""
         self._node_routing_id = b""
@@ -96,6 +101,9 @@ class DirectTransport:
         self._accept_paused = False
         """Accepting is paused because the kernel lacked resources."""
         self._reassembly = Reassembly()
+        self._links: LinkSockets | None = None
+        self._relayed = self.arrived
+        """The queue for the messages of remote processes. With links, those must be sorted."""
         self._epoll = new_poller()
         self._wait: Callable[[float], list[tuple[int, int]]] = self._epoll.poll
         self._from_node: deque[Message] = deque()
@@ -112,7 +120,7 @@ class DirectTransport:
 
     @property
     def backlogged_channels(self) -> int:
-        return len(self.unsent_bytes)
+        return len(self.unsent_bytes) + (len(self._links.backlogged) if self._links else 0)
 
     @property
     def backlog_bytes(self) -> int:
@@ -156,6 +164,15 @@ class DirectTransport:
         self._node = node
         self._node_routing_id = tokens.routing_id(secret, node)
         self._hello = ready(self.own_id, tokens.token(secret, self.own_id))
+
+    def link_sockets(self, table: LinkTable) -> LinkSockets:
+        """Return the connections of the direct links. The first call loads TLS."""
+        if self._links is None:
+            from .link_sockets import LinkSockets
+
+            self._links = LinkSockets(table, self._epoll, self._lock, self._on_backlog)
+            self._relayed = table.relayed
+        return self._links
 
     def set_spinning(self, is_enabled: bool) -> None:
         """Choose whether a blocking poll() may spin before it sleeps."""
@@ -207,6 +224,8 @@ class DirectTransport:
             self._requeue_partial_send()
             for channel in list(self._by_fd.values()):
                 self._flush(channel)
+        if self._links is not None:
+            self._links.resume()
         self._handle_events([(each, _IN) for each in (*self._by_fd, self._server_fd)])
         self._deliver_node_messages()
         self._handling_events = False
@@ -225,6 +244,10 @@ class DirectTransport:
                         self._parse(channel, is_open)
             elif descriptor == self._server_fd:
                 self._accept()
+            elif self._links is not None:
+                self._links.on_event(descriptor, event)
+        if self._links is not None and self._links.table.relayed:
+            self._links.table.sort_relayed()
         if self._unauthenticated:
             # Do this last: a token may have arrived while user code was running.
             self._expire_handshakes()
@@ -256,7 +279,9 @@ class DirectTransport:
             return
         try:
             if channel.trusted or self._authenticate(channel):
-                arrived = self._from_node if channel.is_node_socket else self.arrived
+                arrived = self._relayed if channel.is_relay else self.arrived
+                if channel.is_node_socket:
+                    arrived = self._from_node
                 self._reassembly.roll_back()
                 channel.parse(arrived, self._build_message, self._reassembly.commit)
         except (RemoteProtocolError, struct.error, IndexError):
@@ -274,7 +299,7 @@ class DirectTransport:
             message = self._reassembly.add(envelope)  # Repeating this changes nothing.
         except RemoteProtocolError:
             return False  # The slow path counts the error.
-        steps = (self.arrived.append, channel.inbound.received.pop)
+        steps = (self._relayed.append, channel.inbound.received.pop)
         run_all(map(called, steps, (message, 0)))
         return True
 
@@ -387,7 +412,7 @@ class DirectTransport:
     def connect(self, peer: bytes, endpoint: str) -> None:
         """Open a channel to a process of this node. The call is idempotent.
 
-        A remote process needs no channel, because the node relays its messages. If the kernel lacks
+        A remote process needs no channel: its messages go to ``forward``. If the kernel lacks
         resources, messages for the peer are queued until retry() succeeds.
         """
         if not (self.knows(peer) or self.closed):
@@ -626,6 +651,8 @@ class DirectTransport:
             channel.close()
         self._by_fd.clear()
         self._by_peer.clear()
+        if self._links is not None:
+            self._links.close()
         self._server.close()
         self._epoll.close()
         with contextlib.suppress(FileNotFoundError):  # The node may have removed it already.

@@ -83,3 +83,32 @@ def parse_ready(command: bytes) -> dict[bytes, bytes]:
         properties[command[at + 1 : name_end].lower()] = command[name_end + 4 : end]
         at = end
     return properties
+
+
+def split_messages(data: bytes) -> tuple[list[list[bytes]], int, int]:
+    """Parse the complete messages at the start of some bytes.
+
+    Returns the frames of each, their total size, and the size at which to parse the rest again.
+    """
+    messages: list[list[bytes]] = []
+    frames: list[bytes] = []
+    consumed = at = 0
+    end = len(data)
+    while end - at >= 2:
+        flags = data[at]
+        if not flags & LONG:
+            start = at + 2
+            at = start + data[at + 1]
+        elif end - at >= 9:
+            start = at + 9
+            at = start + LENGTH.unpack_from(data, at + 1)[0]
+        else:
+            break
+        if at > end:
+            break
+        frames.append(data[start:at])
+        if not flags & MORE:
+            messages.append(frames)
+            frames = []
+            consumed = at
+    return messages, consumed, max(at, end + 1) - consumed

@@ -228,6 +228,11 @@ CALLS_MAX = knobs.waits(1024, tiny=2)
 """The maximum number of calls in one CALL and of outcomes in one REPLIES, so that a program which
 drives zray from its own event loop can do other work between messages."""
 
+LINK_ID_BYTES = 16
+"""The size of a direct link's random id, which is also the ticket for its connection."""
+LINKS_RESERVE = 512
+"""A process or a node takes no direct link if fewer descriptors than this would be left."""
+
 ENVELOPE_BYTES_MAX = knobs.waits(1024 * 1024, tiny=65 << 10)
 """The largest fragment of a message to a process on another node."""
 

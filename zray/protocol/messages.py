@@ -46,6 +46,7 @@ from .rows import (
     Probe,
     Report,
     TaskStats,
+    TlsIdentity,
     check_range,
 )
 from .specs import (
@@ -619,6 +620,31 @@ class Forward(Rpc, tag=64, forbid_unknown_fields=True):
 
     sender = "client"
     envelope: bytes
+
+
+class OpenLink(Rpc, tag=222):
+    """Asks for a direct link to a process on another node. The reply is LINK_OPENED or LINK_CLOSED.
+
+    A link with a label carries no messages. It goes to the library that expects that label.
+    """
+
+    sender = "client"
+    since = 7
+    peer: ProcessId
+    label: Annotated[bytes, Meta(max_length=64)] = b""
+
+
+class CloseLink(Rpc, tag=223):
+    """The sender has closed a direct link, so the node resends what is unacknowledged.
+
+    has_ended means that the sender also expects no further messages with the link's numbers.
+    """
+
+    sender = "client"
+    since = 7
+    is_answer = True
+    link: bytes
+    has_ended: bool
 
 
 class Finished(Rpc, tag=5):
@@ -1340,6 +1366,33 @@ class LinkBacklog(Control, tag=203):
     receiver = "worker"
     node: NodeId
     is_behind: bool
+
+
+class LinkOpened(Control, tag=224):
+    """Passes one end of a direct link. certificate is that of the peer's node.
+
+    It carries the descriptors of the socket and of any resend log, which have these inodes.
+    """
+
+    since = 7
+    receiver = "client"
+    link: bytes
+    peer: ProcessId
+    label: bytes
+    is_server: bool
+    identity: TlsIdentity
+    certificate: bytes
+    inodes: list[int]
+
+
+class LinkClosed(Control, tag=240):
+    """Tells a process to close an idle direct link. Without an id, a request has failed."""
+
+    since = 7
+    is_answer = True
+    receiver = "client"
+    link: bytes
+    label: bytes
 
 
 class OwnerEnded(Control, tag=235):

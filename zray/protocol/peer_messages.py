@@ -33,6 +33,7 @@ from .fields import (
 )
 from .ids import JOB_VARIABLE, PROCESS_ID_BYTES, node_of
 from .journal_records import Holder
+from .limits import LINK_ID_BYTES
 from .link_packets import Lane
 from .purposes import Purpose
 from .roles import Role
@@ -54,6 +55,7 @@ _STORED, _WITH_REFS = bytes((outcome.STORED,)), bytes((outcome.WITH_REFS,))
 _TCP = r"tcp://(\[[0-9A-Fa-f:.%a-z]+\]|[0-9A-Za-z._-]+):[0-9]{1,5}"
 _Address = Annotated[str, Meta(max_length=300, pattern=rf"\A{_TCP}\Z")]
 _Leader = Annotated[str, Meta(max_length=300, pattern=rf"\A({_TCP})?\Z")]
+_Certificate = Annotated[bytes, Meta(max_length=4096)]
 
 
 class PeerMessage(Message):
@@ -596,6 +598,29 @@ class Held(Reply, tag=229, kw_only=True):
 
     senders = _ALL
     ids: list[CallerId]
+
+
+class RequestLink(Request, tag=241, kw_only=True):
+    """Asks for a direct link between two processes. certificate is that of the sender."""
+
+    since = 7
+    caller: ProcessId
+    callee: ProcessId
+    label: Annotated[bytes, Meta(max_length=64)]
+    certificate: _Certificate
+
+    def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
+        return node_of(self.caller) in sender and node_of(self.callee) in receiver
+
+
+class LinkGranted(Reply, tag=242, kw_only=True):
+    """The reply to REQUEST_LINK: the port to dial, and its ticket, which is empty in a refusal."""
+
+    since = 7
+    is_answer = True
+    ticket: Annotated[bytes, Meta(max_length=LINK_ID_BYTES)] = b""
+    port: Annotated[int, Meta(ge=0, le=65535)] = 0
+    certificate: _Certificate = b""
 
 
 class RenewActorLease(PeerMessage, tag=153):

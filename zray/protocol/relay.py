@@ -28,6 +28,9 @@ from .messages import Forward
 FORWARD = encode(Forward(b""))[:2]
 """The start of a packed FORWARD."""
 
+NUMBERED = b""
+"""The last frame of a message that has a number of a direct link (zray/net/link_table.py)."""
+
 _HEADER = struct.Struct(f"<{PROCESS_ID_BYTES}s{PROCESS_ID_BYTES}sI")
 _HEADER_BYTES = _HEADER.size
 _FRAGMENT = struct.Struct("<I")
@@ -158,9 +161,11 @@ class Reassembly:
         """
         if envelope[_FRAGMENT_AT:_HEADER_BYTES] == _UNFRAGMENTED:
             source = bytes(envelope[PROCESS_ID_BYTES:_FRAGMENT_AT])
-            if self._partial:
+            header, payloads = _unpack_body(memoryview(envelope)[_HEADER_BYTES:])
+            # A node may resend a numbered message between two fragments of another.
+            if self._partial and payloads[-1:] != [NUMBERED]:
                 self._take(source)
-            return source, *_unpack_body(memoryview(envelope)[_HEADER_BYTES:])
+            return source, header, payloads
         if len(envelope) < _HEADER_BYTES:
             raise RemoteProtocolError("an envelope without a header")
         return self._add_fragment(envelope)

@@ -295,3 +295,13 @@ class Probe(NamedTuple):
 
     number: int
     path: Sequence[Waiter]
+
+
+class TlsIdentity(Row):
+    """A node's certificate and private key for direct links, in PEM format."""
+
+    certificate: bytes
+    key: bytes
+
+    def __repr__(self) -> str:
+        return "TlsIdentity(...)"

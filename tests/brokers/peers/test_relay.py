@@ -80,6 +80,8 @@ class World:
             admit_from_gateway=Mock(),
             refuse=lambda process, _error: self.refused.append(process.process_id),
             end=self.ended.append,
+            resend_from_links=Mock(),
+            has_links=lambda _process: False,
         )
 
     def _send(

@@ -165,6 +165,8 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.Refused: [1, "why"],
     peer_messages.FindHeld: [1, [_process(OTHER), _object(OTHER)]],
     peer_messages.Held: [1, [_process(OTHER)]],
+    peer_messages.RequestLink: [1, _process(THEIRS), _process(OURS), b"", b"certificate"],
+    peer_messages.LinkGranted: [1, bytes(16), 6383, b"certificate"],
     peer_messages.Evacuate: [[[_object(OURS), [_object(OTHER)]]]],
     peer_messages.Replicate: [[[_object(THEIRS), [_object(OTHER)], None]], True],
     peer_messages.ReplicateAck: [[_object(OURS)]],
@@ -212,6 +214,7 @@ SPEAKS_FOR_ALL = {
     peer_messages.WorkersExited,
     peer_messages.ActorReply,  # Refers to a request that was sent to the sender.
     peer_messages.HandOverReply,
+    peer_messages.LinkGranted,
     peer_messages.FindCode,
     peer_messages.CodeFound,
     peer_messages.OutputProbe,

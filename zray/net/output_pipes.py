@@ -1,0 +1,20 @@
+"""Checks whether a worker's node has read all that the worker has printed."""
+
+from __future__ import annotations
+
+import fcntl
+import termios
+
+_NONE = bytes(4)
+
+
+def has_unread_output() -> bool:
+    """Return whether the pipe of stdout or stderr has bytes in it, even from C code."""
+    for descriptor in (1, 2):
+        try:
+            if fcntl.ioctl(descriptor, termios.FIONREAD, _NONE) != _NONE:
+                return True
+        except OSError as error:  # The program has closed or redirected this stream.
+            if error.errno is None:
+                raise  # It comes from a signal handler.
+    return False
