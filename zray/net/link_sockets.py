@@ -23,6 +23,8 @@ from .retry import is_transient
 
 _READ_BYTES = knobs.tunes(256 * 1024, tiny=100)
 """The size of one read of a direct link."""
+_WRITE_BYTES = knobs.tunes(128 * 1024)
+"""The size of one write to a direct link. The peer decrypts a part while the next is encrypted."""
 _RECORD_BYTES = 16 * 1024
 """The most plaintext in a TLS record, and thus in one read of the TLS library."""
 
@@ -127,13 +129,21 @@ class TlsWire:
     def write(self, data: bytes) -> None:
         # If an exception loses or repeats some ciphertext, the peer's check of a record fails.
         with self._lock:
-            if self._can_write:
-                try:
-                    self._tls.write(data)
-                except ssl.SSLError:
-                    self._stop_writing()
-                else:
-                    self._send(self._outgoing.read())
+            if len(data) <= _WRITE_BYTES:
+                self._encrypt(data)
+                return
+            view = memoryview(data)
+            for at in range(0, len(data), _WRITE_BYTES):
+                self._encrypt(view[at : at + _WRITE_BYTES])
+
+    def _encrypt(self, data: bytes | memoryview) -> None:
+        if self._can_write:
+            try:
+                self._tls.write(data)
+            except ssl.SSLError:
+                self._stop_writing()
+            else:
+                self._send(self._outgoing.read())
 
     def _send(self, ciphertext: bytes) -> None:
         self._unsent.append(ciphertext)

@@ -38,8 +38,10 @@ from zray.protocol.relay import NUMBERED
 from .resend_log import LogWriter, Record
 from .zmtp import Message, frame, message_frames, ready, split_messages
 
-_OFTEN_CALLS = knobs.tunes(16, tiny=1)
-"""The messages with calls to one process, within a second, at which the caller asks for a link."""
+_OFTEN_CALLS = knobs.tunes(64, tiny=1)
+"""The messages with calls to one process, within 4 s, at which the caller asks for a direct link.
+By then the relay has cost about as much time as the link's set-up."""
+_COUNTED_S = 4.0
 _ASK_AGAIN_S = knobs.tunes(5.0, tiny=0.05)
 """The least time between two requests for a link to one process."""
 _ENVELOPE_OVERHEAD_BYTES = 128
@@ -171,7 +173,7 @@ class LinkTable:
 
     def _count_call(self, peer: ProcessId) -> None:
         now = self._clock()
-        if now - self._counted_since > 1.0:
+        if now - self._counted_since > _COUNTED_S:
             self._counted_since = now
             self._calls.clear()
             asked = self._asked_at.items()
