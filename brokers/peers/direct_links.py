@@ -105,7 +105,10 @@ class DirectLinks:
 
     def open(self, process: Process, rpc: messages.OpenLink) -> None:
         """Handle OPEN_LINK."""
-        self._loop.spawn(self._dial(process, rpc))
+        ends = self.by_process.get(process.process_id, ())
+        # A busy peer may take long to complete the handshake.
+        if rpc.label or not any(e.peer == rpc.peer and e.is_open and not e.label for e in ends):
+            self._loop.spawn(self._dial(process, rpc))
 
     async def _dial(self, process: Process, rpc: messages.OpenLink) -> None:
         node = node_of(rpc.peer)

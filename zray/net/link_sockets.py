@@ -114,6 +114,8 @@ class TlsWire:
         self._is_secured = False
         self._unsent: deque[bytes | memoryview] = deque()
         self._can_write = True
+        self._is_in_message = False
+        """An exception has cut a message short, and the peer would take any bytes for its rest."""
         self.is_reading = False
         """If this is still set after a poll, an exception may have lost some of the bytes."""
 
@@ -129,12 +131,17 @@ class TlsWire:
     def write(self, data: bytes) -> None:
         # If an exception loses or repeats some ciphertext, the peer's check of a record fails.
         with self._lock:
-            if len(data) <= _WRITE_BYTES:
+            if self._is_in_message:
+                if self._can_write:
+                    self._stop_writing()
+            elif len(data) <= _WRITE_BYTES:
                 self._encrypt(data)
-                return
-            view = memoryview(data)
-            for at in range(0, len(data), _WRITE_BYTES):
-                self._encrypt(view[at : at + _WRITE_BYTES])
+            else:
+                self._is_in_message = True
+                view = memoryview(data)
+                for at in range(0, len(data), _WRITE_BYTES):
+                    self._encrypt(view[at : at + _WRITE_BYTES])
+                self._is_in_message = False
 
     def _encrypt(self, data: bytes | memoryview) -> None:
         if self._can_write:

@@ -286,7 +286,9 @@ class LinkTable:
         for frames in received:
             if len(frames[0]) != _STAMP.size:
                 raise RemoteProtocolError("a message without a number on a direct link")
-            number, header.acked = _STAMP.unpack(frames[0])
+            number, acked = _STAMP.unpack(frames[0])
+            if acked > header.acked:  # Two threads of the peer may write their stamps out of order.
+                header.acked = acked
             if len(frames) > 1:
                 header.received += 1
                 self._accept(link, number, (link.peer, frames[1], frames[2:]))

@@ -82,6 +82,7 @@ class LogWriter:
         self._start = self._end = _HEADER_BYTES
         """The bounds of the records in the current half."""
         self._last_in_other = 0
+        self._set_last = partial(setattr, self.header, "last")
 
     def append(self, number: int, data: bytes, on_written: Callable[[int], object]) -> bool:
         """Add a message, or return False if the log is full. After an interrupt, add no more.
@@ -102,9 +103,8 @@ class LogWriter:
         self._memory[at + _RECORD_BYTES : end] = data
         checksum = xxh3_64_intdigest(data, header.seed ^ number ^ previous << 32)
         seal = partial(_RECORD.pack_into, self._memory, at, checksum, number, previous)
-        run_all(map(called, (seal, on_written), (len(data), 0)))
+        run_all(map(called, (seal, self._set_last, on_written), (len(data), number, 0)))
         self._end = end
-        header.last = number
         return True
 
 
