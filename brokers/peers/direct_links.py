@@ -24,6 +24,7 @@ from zray.net import addresses
 from zray.net.link_port import SETUP_S, LinkPort, LinkSocket
 from zray.net.link_table import end_marker, resent_frames
 from zray.net.resend_log import LogReader
+from zray.net.retry import is_resource_error
 from zray.protocol import knobs, messages, peer_messages, relay, version
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import LINK_ID_BYTES
@@ -127,7 +128,7 @@ class DirectLinks:
         connected: Future[LinkSocket | OSError] = Future()
         self.port.dial(address, grant.ticket, connected.complete)
         if isinstance(result := await connected, OSError):
-            if end.is_open:
+            if node in self._members and not is_resource_error(result):
                 text = f"{address.removeprefix('tcp://')}: {result.strerror}"
                 self._blocked[node] = self._loop.now, text
             self._abandon(end)
@@ -243,6 +244,9 @@ class DirectLinks:
             worker.around_read = partial(self._count_output_read, worker.process)
 
     def _expire(self, end: _End) -> None:
+        # A ticket outlives its process, or else the other node would take the port for blocked.
+        assert self.port is not None
+        self.port.expected.pop(end.id, None)
         if end.is_open and not end.is_passed:
             self._abandon(end)
 
@@ -336,10 +340,8 @@ class DirectLinks:
     def _cut(self, end: _End) -> None:
         if not end.is_open:
             return
-        assert self.port is not None
         end.is_open = False
         self._open_count -= 1
-        self.port.expected.pop(end.id, None)
         if end.log is not None:
             end.log.header.is_revoked = True
         if end.socket is not None:

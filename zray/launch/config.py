@@ -368,6 +368,11 @@ class Resolved:
                 f"{self.origins['plain_port']}: plain_port applies only with encrypt_objects=false",
                 option="plain_port",
             )
+        if self.is_explicit("direct_port") and not settings.get("direct_links", True):
+            raise errors.OptionError(
+                f"{self.origins['direct_port']}: direct_port applies only with direct_links=true",
+                option="direct_port",
+            )
         if head and settings.get("bootstrap") and "join" not in settings:
             raise errors.OptionError(
                 f"{self.origins['bootstrap']}: bootstrap needs join with the addresses of the"

@@ -187,6 +187,7 @@ class Interrupt(BaseException):
     pass
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # An interrupt may strike in an open().
 def test_interrupts_neither_lose_nor_repeat_nor_damage_a_call(cluster):
     start(cluster)
     actor, rng, is_armed = linked(), random.Random(2), [False]
@@ -395,6 +396,20 @@ def test_a_node_with_links_off_has_no_port_and_no_links(cluster):
     assert f"direct links: 0 open, off on {cluster.nodes[1].node_id}" in text
 
 
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [((), "choose another direct_port"), (("--direct-links", "false"), "direct_port applies only")],
+)
+def test_a_node_does_not_start_with_an_unusable_direct_port(run_folder, options, error):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = str(taken.getsockname()[1])
+        command = [*COMMAND, "start", "--head", "--keys", "none", "--port", "0", "--direct-port"]
+        command += [port, "--dir", str(run_folder / "node"), *options]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=50)
+    assert done.returncode
+    assert error in " ".join(done.stderr.split())
+
+
 def test_a_remote_driver_gets_no_link(cluster):
     cluster.add_node(num_cpus=1, resources={"far": 1})
     zray.init(f"zray://{cluster.nodes[0].address}", keys=cluster.keys)
@@ -454,20 +469,22 @@ def test_keys_groups_and_topics_use_links(cluster, kind):
             self.calls += 1
 
     options = {"num_cpus": 0, "resources": {"far": 1}}
+    cls = zray.remote(**options)(Member)
     if kind == "group":
-        group = zray.ActorGroup(zray.remote(**options)(Member), size=2)
-        send = lambda: zray.get(group.any.call.remote())
+        target = zray.ActorGroup(cls, size=2).any
     elif kind == "topic":
-        topic, member = zray.topic("ticks"), zray.remote(**options)(Member).remote()
-        topic.subscribe(member.call)
-        send = lambda: (topic.publish("key", 1), topic.flush())
+        topic, target = zray.topic("ticks"), cls.remote()
+        topic.subscribe(target.call)
     else:
         options |= {"durable": True} if kind == "durable key" else {}
-        keys = zray.KeyedActors(Member, name="keys", shards=1, **options)
-        send = lambda: zray.get(keys["a"].call.remote())
+        target = zray.KeyedActors(Member, name="keys", shards=1, **options)["a"]
 
     def takes_link_both_ways() -> bool:
-        send()
+        if kind == "topic":
+            topic.publish("key", 1)
+            topic.flush()
+        else:
+            zray.get(target.call.remote())
         return any(min(each.log.header.last, each.log.header.received) > 50 for each in own_links())
 
     wait_until(takes_link_both_ways, interval_s=0.0)
