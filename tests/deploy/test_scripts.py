@@ -58,5 +58,14 @@ def test_every_deployment_file_and_its_page_link_to_each_other():
             assert PAGE in file.read_text(encoding="utf-8"), file
 
 
+def test_no_deployment_file_sets_what_a_rollback_to_release_0_5_would_refuse():
+    """That release refuses unknown variables as well as unknown flags."""
+    files = [path for path in walk(DEPLOY) if path.is_file()]
+    lines = [line for path in files for line in path.read_text(encoding="utf-8").splitlines()]
+    found = [line.strip() for line in lines if re.search("direct.(port|links)", line, re.I)]
+    assert "#ZRAY_DIRECT_PORT=6383" in found
+    assert [line for line in found if not line.startswith("#")] == []
+
+
 def _units(folder: Path) -> list[Path]:
     return [path for path in walk(folder) if path.suffix == ".service"]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import combinations
 
 from zray.protocol import knobs
 from zray.protocol.sizes import first_items
@@ -36,10 +37,10 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class PortFacts:
-    """One of the two TCP ports that a node with these settings would open.
+    """One of the TCP ports that a node with these settings would open.
 
     Args:
-        setting: "port" or "bulk_port".
+        setting: "port", "bulk_port" or "direct_port".
         number: the port, or 0 for any.
         bind_error: why it cannot be bound; "" if it can, or if a node of this user has it.
         holder: the directory of this user's node that listens there, or "".
@@ -54,6 +55,10 @@ class PortFacts:
     holder: str = ""
     advertised: str = ""
     echo_error: str = ""
+
+    @property
+    def option(self) -> str:
+        return f"--{self.setting.replace('_', '-')}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,13 +80,12 @@ def judge_ports(ports: Sequence[PortFacts]) -> Iterator[Finding]:
     """Report whether a node could open each port and be reached there."""
     for port in ports:
         label = f"{port.host}, {'any that is free' if not port.number else port.number}"
-        option = f"--{port.setting.replace('_', '-')}"
         if port.bind_error:
             yield Finding(
                 port.setting,
                 FAILURE,
                 f"{label}: {port.bind_error}",
-                f"choose another one with {option}, or stop the program that has it (see ss"
+                f"choose another one with {port.option}, or stop the program that has it (see ss"
                 " -ltnp); --host must be an address of this machine, and --advertise is"
                 " the address that others dial",
             )
@@ -100,14 +104,14 @@ def judge_ports(ports: Sequence[PortFacts]) -> Iterator[Finding]:
         else:
             suffix = f", reached by {port.advertised}" if port.advertised else ""
             yield Finding(port.setting, OK, f"{label}{' is free' if port.number else ''}{suffix}")
-    numbers = [port.number for port in ports if port.number]
-    if len(numbers) > len(set(numbers)):
-        yield Finding(
-            "bulk_port",
-            FAILURE,
-            f"both ports are {numbers[0]}",
-            "a node listens on two ports: give --bulk-port another number, or omit it",
-        )
+    for first, second in combinations(ports, 2):
+        if first.number and first.number == second.number:
+            yield Finding(
+                second.setting,
+                FAILURE,
+                f"{first.option} and {second.option} are both {first.number}",
+                f"each port needs its own number: give {second.option} another one, or omit it",
+            )
 
 
 def judge_host(host: str, joins: Sequence[JoinFacts]) -> Iterator[Finding]:
@@ -140,7 +144,7 @@ def judge_joins(joins: Sequence[JoinFacts]) -> Iterator[Finding]:
                 f"cannot join the node at {join.address}: {join.error}",
                 "compare the address with the output of `zray-node start --head`; check on"
                 " that machine that the node runs (`zray-node status`) and which keys are"
-                " valid (`zray-node keys list`); open both of its ports in the firewall",
+                " valid (`zray-node keys list`); open its ports in the firewall",
             )
         else:
             yield Finding("join", OK, f"the node at {join.address} answers, and would let us in")
@@ -324,7 +328,7 @@ def _judge_reach(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
             "addresses",
             WARNING if each.is_local else FAILURE,
             f"{description}, {address}, is not reached from here: {reason}",
-            "open both ports of every node in the firewall; behind NAT, give the addresses"
+            "open the ports of every node in the firewall; behind NAT, give the addresses"
             " that others dial with --advertise and --bulk-advertise",
         )
     if len(unreached) > _NAMES_MAX:

@@ -98,7 +98,10 @@ def _check_planned_node(settings: Mapping[str, Any]) -> Iterator[Finding]:
             yield from judge_keys(KeyFacts("", str(error)))
         else:
             yield from judge_keys(KeyFacts(""))
-    yield from judge_ports([_port_facts(name, host, settings) for name in ("port", "bulk_port")])
+    names = ["port", "bulk_port"]
+    if settings.get("direct_port") and settings.get("direct_links", True):
+        names.append("direct_port")
+    yield from judge_ports([_port_facts(name, host, settings) for name in names])
     facts = _join_facts(
         joins, None if without_keys else _usable_keys(settings.get("keys")), without_keys
     )
@@ -154,6 +157,8 @@ def _port_facts(name: str, host: str, settings: Mapping[str, Any]) -> PortFacts:
     if name == "bulk_port":
         # The port in --advertise applies only to the peer port.
         advertise = settings.get("bulk_advertise") or _strip_port(advertise)
+    elif name == "direct_port":
+        advertise = _strip_port(advertise)
     external = advertised(host, number, advertise)
     if external == advertised(host, number, None) and host not in ("0.0.0.0", "::", "*"):
         return PortFacts(name, host, number, failure, holder)

@@ -22,7 +22,7 @@ spec:
     - {name: control, port: 6380, targetPort: control}
 ---
 # Nodes always authenticate each other. This policy also keeps other pods away from all their ports,
-# including the bulk port, whose number is chosen at random.
+# including the bulk port and the direct port, whose numbers are chosen at random.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
