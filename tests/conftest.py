@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, TextIO
 
 import pytest
 
+from tests import link_modes
 from tests.knobs import Marks, marks_file, shrunk, tiny_choice
 from tests.leaks import Snapshot
 from tests.leases import DEFAULT_LEASE_S, SHORT_LEASE_S
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 STDERR = pytest.StashKey[TextIO]()
 SHARED = pytest.StashKey["SharedNodes"]()
 MARKS = pytest.StashKey[Marks]()
+LINKS = pytest.StashKey[link_modes.Run]()
 # Unix socket paths are limited to 107 bytes, and TMPDIR on macOS already takes 50.
 SHORT_TMP = Path("/tmp") if Path("/tmp").is_dir() else Path(tempfile.gettempdir())
 
@@ -45,6 +47,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--every-combination", action="store_true", help="tests/behaviour, and the corpus"
     )
     parser.addoption("--limits", metavar="SEED", help="a seeded choice of tiny limits, or `all`")
+    parser.addoption(
+        "--direct-links", choices=link_modes.MODES, help="for all clusters: tests/link_modes.py"
+    )
     parser.addoption("--marks", action="store_true", help="print the limits that tests reach")
     parser.addoption(
         "--elsewhere", action="store_true", help="the fixture `node` connects by zray://, always"
@@ -67,6 +72,11 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_report_header(config: pytest.Config) -> list[str]:
     seed = config.getoption("--limits")
     return [] if seed is None else [f"tiny limits: {tiny_choice(seed)}"]
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if LINKS in terminalreporter.config.stash:
+        terminalreporter.write_line(str(terminalreporter.config.stash[LINKS]))
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -172,11 +182,13 @@ def _nodes_of_the_test(request: pytest.FixtureRequest, node_reports: NodeReports
 
 @pytest.fixture(scope="session", autouse=True)
 def _limits_of_the_run(request: pytest.FixtureRequest, run_folder: Path) -> Iterator[None]:
-    """Apply --limits and --marks before any node starts."""
+    """Apply --limits, --direct-links and --marks before any node starts."""
     seed = request.config.getoption("--limits")
     with ExitStack() as stack:
         if seed is not None:
             stack.enter_context(shrunk(tiny_choice(seed)))
+        if mode := request.config.getoption("--direct-links"):
+            request.config.stash[LINKS] = stack.enter_context(link_modes.applied(mode, run_folder))
         if request.config.getoption("--marks"):
             stack.enter_context(marks_file())
         yield

@@ -319,9 +319,13 @@ class Step:
         placement = self.placement()
         return task.options(**placement) if placement else task
 
-    def actor(self, kind):
+    def actor(self, kind, *, is_far=False):
+        """Create an actor. In a cluster, a far one is never on the driver's node."""
         cls, options = ACTORS[kind]
-        return cls.options(num_cpus=0, **options, **self.placement()).remote(self.value())
+        placement = self.placement()
+        if is_far and CONFIG["nodes"] > 1:
+            placement = {"resources": {f"node{self.rng.randrange(1, CONFIG['nodes'])}": 0.01}}
+        return cls.options(num_cpus=0, **options, **placement).remote(self.value())
 
     def drive(self, label, submit, arguments):
         """Call synchronously, in rounds or in one burst. Write to each argument after its call."""
@@ -387,7 +391,7 @@ def kept_arguments(step):
 
 
 def actor_calls(kind, step):
-    actor = step.actor(kind)
+    actor = step.actor(kind, is_far=kind in ("plain", "replay"))
     zray.get([actor.keep.remote(str(key), step.value()) for key in range(4)])
     for name in step.rng.sample(list(OPERATIONS), 2):
         step.drive_stream(name, partial(actor.apply.remote, name))

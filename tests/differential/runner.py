@@ -14,6 +14,7 @@ from pathlib import Path
 
 import psutil
 
+from tests import link_modes
 from tests.differential.fill_store import fill_store
 from tests.leaks import command_of, open_descriptors
 from tests.leases import DEFAULT_LEASE_S
@@ -38,6 +39,12 @@ class Case:
     nodes: int
     only: tuple[str, ...] = ()
     skip: tuple[str, ...] = ()
+    direct_links: str = ""
+
+    @property
+    def link_mode(self):
+        """The seed selects the mode, unless the case or the test run has one."""
+        return self.direct_links or link_modes.current() or link_modes.MODES[self.seed % 3]
 
     @property
     def store_bytes(self):
@@ -56,6 +63,7 @@ class Case:
     @property
     def command(self):
         words = [f"python -m tests.differential --nodes {self.nodes} --seed {self.seed}"]
+        words += [f"--direct-links {self.link_mode}"] if self.nodes > 1 else []
         words += [f"--only {' '.join(self.only)}"] if self.only else []
         words += [f"--skip {' '.join(self.skip)}"] if self.skip else []
         return " ".join(words)
@@ -77,19 +85,32 @@ def run(case):
 def _run_on_zray(case, expected):
     if case.is_embedded:
         return _compare(case, "local", expected)  # The driver's leak check covers its node.
-    with (_single_node if case.nodes == 1 else _cluster)(case) as (directories, cluster):
-        # A node opens some files and starts some processes on first use, and keeps them.
-        fill_store(directories[0], case.nodes, case.store_bytes)
-        wait_until(lambda: all(map(_is_idle, directories)), _RETURN_S, what="idle nodes")
-        baseline = {each: _usage(each) for each in directories}
-        return _compare(case, directories[0], expected, cluster) + _leaks(baseline)
+    if case.nodes == 1:
+        with _single_node(case) as directories:
+            return _run_on_nodes(case, expected, directories)
+    with link_modes.applied(case.link_mode) as links, _cluster(case) as (directories, cluster):
+        problems = _run_on_nodes(case, expected, directories, cluster)
+        rows = [ask("status", address=each)["cluster"]["direct_links"] for each in directories]
+    opened, resent = (sum(row[name] for row in rows) for name in ("opened", "resent"))
+    print(f"{links}; the nodes have opened {opened} ends and resent {resent} messages")
+    if not (case.only or case.skip) and bool(opened) == (case.link_mode == "off"):
+        problems.append(f"the nodes have opened {opened} ends of direct links")
+    return problems
+
+
+def _run_on_nodes(case, expected, directories, cluster=None):
+    # A node opens some files and starts some processes on first use, and keeps them.
+    fill_store(directories[0], case.nodes, case.store_bytes)
+    wait_until(lambda: all(map(_is_idle, directories)), _RETURN_S, what="idle nodes")
+    baseline = {each: _usage(each) for each in directories}
+    return _compare(case, directories[0], expected, cluster) + _leaks(baseline)
 
 
 @contextmanager
 def _single_node(case):
     sizes = ["--num-cpus", str(case.cpus), "--object-store-memory", str(case.store_bytes)]
     with standalone_node("--resources", '{"node0": 1}', *sizes) as directory:
-        yield [directory], None
+        yield [directory]
 
 
 @contextmanager
@@ -115,8 +136,9 @@ def standalone_node(*options):
 def _cluster(case):
     with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         sizes = {"num_cpus": case.cpus, "object_store_memory": case.store_bytes}
+        has_links = case.link_mode != "off"
         for index in range(case.nodes):
-            cluster.add_node(resources={f"node{index}": 1}, **sizes)
+            cluster.add_node(resources={f"node{index}": 1}, direct_links=has_links, **sizes)
         # The head starts a standby GCS a little later, which must be part of the baseline.
         children = psutil.Process(cluster.nodes[0].pid).children
         wait_until(

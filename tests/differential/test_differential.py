@@ -2,12 +2,15 @@
 
 import pytest
 
+from tests import link_modes
 from tests.differential import reference
 from tests.differential.runner import TIMEOUT_S, Case, differences, run
 from tests.differential.values import describe, mutate
 from tests.tiers import sweep
 
-CASES = [Case(seed=1, nodes=3), Case(seed=1, nodes=1), Case(seed=0, nodes=1), Case(seed=3, nodes=1)]
+CLUSTER_CASES = [Case(seed, nodes=3) for seed in (1, 2, 0)]
+"""Their seeds select the three modes of direct links."""
+CASES = [*CLUSTER_CASES, Case(seed=1, nodes=1), Case(seed=0, nodes=1), Case(seed=3, nodes=1)]
 
 
 @pytest.mark.cluster
@@ -15,9 +18,11 @@ CASES = [Case(seed=1, nodes=3), Case(seed=1, nodes=1), Case(seed=0, nodes=1), Ca
 # The program's own time limit must come first, because its report names the step.
 @pytest.mark.timeout(5 * TIMEOUT_S)
 @pytest.mark.parametrize(
-    "case", sweep(CASES, in_ci=1), ids=lambda case: f"seed{case.seed}-nodes{case.nodes}"
+    "case", sweep(CASES, in_ci=3), ids=lambda case: f"seed{case.seed}-nodes{case.nodes}"
 )
 def test_a_random_program_matches_the_reference(case):
+    if case.nodes > 1 and (reason := link_modes.reason_against(case.link_mode)):
+        pytest.skip(reason)
     if report := run(case):
         pytest.fail(report, pytrace=False)
 

@@ -29,6 +29,7 @@ from typing import Any
 
 import psutil
 
+from tests import link_modes
 from tests.netns.network import SYSTEM_PATH, Machine, Namespace, Network
 from tests.waiting import wait_until
 
@@ -36,6 +37,8 @@ HOME = str(Path("/home", "zray-user"))
 PROJECT = f"{HOME}/project"
 NODE_DIRECTORY = f"{HOME}/node"
 PORT, BULK_PORT = 6380, 6381
+DIRECT_PORT = 6383
+"""A test must pass this number itself, because release 0.5 refuses the flag."""
 
 _VOLATILE = ("/tmp", "/var/tmp", "/run")
 _PRIVATE = ("/home", *_VOLATILE)
@@ -128,6 +131,7 @@ class Host(Machine):
             "LANG": "C.UTF-8",
             "COLUMNS": "200",
             "PYTHONUNBUFFERED": "1",
+            **link_modes.environment(),
         }
         self.path(PROJECT).mkdir(parents=True)
         (disk / "output").mkdir()
@@ -239,6 +243,9 @@ class Host(Machine):
             "--object-store-memory": "256MiB",
             "--resources": json.dumps({self.name: 100}),
         }
+        is_this_release = self.env["PATH"].startswith(sysconfig.get_path("scripts"))
+        if is_this_release and link_modes.current() == "off":
+            defaults["--direct-links"] = "false"
         words = [word for pair in defaults.items() if pair[0] not in options for word in pair]
         return self.spawn("zray-node", "start", *words, *options)
 
@@ -272,6 +279,25 @@ class Host(Machine):
         except (FileNotFoundError, ValueError):  # The node may be writing the file.
             return ""
 
+    def direct_links(self) -> dict[str, dict[str, Any]]:
+        """Return the statistics of direct links by node id, of each node that answers this one."""
+        command = self.spawn("zray-node", "status", "--json", "--dir", NODE_DIRECTORY)
+        output = command.wait(check=False)
+        statuses = {} if command.returncode else json.loads(output)["status_of"]
+        rows = {
+            node: (each["cluster"] or {}).get("direct_links") for node, each in statuses.items()
+        }
+        return {node: row for node, row in rows.items() if row}
+
+    def reset_direct_links(self) -> int:
+        """Reset the direct links of this host's workers and programs, and return their number."""
+        processes = self.daemons()
+        for program in self._programs:
+            if program.returncode is None:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    processes += psutil.Process(program.process.pid).children(recursive=True)
+        return link_modes.reset_links(processes)
+
     def node_log(self) -> str:
         log = self.path(f"{NODE_DIRECTORY}/node.log")
         return log.read_text(errors="replace") if log.exists() else ""
@@ -286,6 +312,30 @@ def _is_power_switch(process: psutil.Process) -> bool:
 
 def _is_private(path: Path) -> bool:
     return any(path.is_relative_to(top) for top in _PRIVATE)
+
+
+class LinkCounts:
+    """Adds up the direct links of a cluster. It misses what a node did after its last sample."""
+
+    def __init__(self) -> None:
+        self.resets = 0
+        self._rows: dict[str, dict[str, Any]] = {}
+
+    def sample(self, host: Host) -> None:
+        """Ask all nodes through one. A node that restarts has a new id, and counts from 0."""
+        self._rows |= host.direct_links()
+
+    @property
+    def opened(self) -> int:
+        """The nodes at both ends count a link."""
+        return (sum(row["opened"] for row in self._rows.values()) + 1) // 2
+
+    def __str__(self) -> str:
+        resent = sum(row["resent"] for row in self._rows.values())
+        return (
+            f"direct links: at least {self.opened} opened and {resent} messages resent;"
+            f" {self.resets} reset by link_resets"
+        )
 
 
 class Hosts:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import link_modes
 from tests.netns.bank.checker import Checker
 from tests.netns.bank.cluster import Cluster
 from tests.netns.failed_runs import keeping_logs
@@ -23,9 +24,10 @@ def test_no_money_is_lost_or_doubled(run_folder: Path) -> None:
     cluster = Cluster(folder, grace_s=4.0, has_voters=True)
     # A partition may restart all nodes, which is slow while other tests run.
     checker = Checker(cluster, seed=2, rate=30.0, bound_s=120.0)
-    with keeping_logs(folder, "bank"), closing(checker):
+    mode = link_modes.current() or "first"
+    with link_modes.applied(mode), keeping_logs(folder, "bank"), closing(checker):
         checker.open()
-        checker.round("edit", "upgrade")
+        checker.round("link_resets", "edit", "upgrade")
         checker.round("join", "cycle")
         checker.round("grace_partition")
         checker.round("power_cut")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests import link_modes
 from tests.netns import failed_runs
 from tests.netns.nemesis.model import Event, Model
 from tests.netns.nemesis.runner import Settings, running
@@ -14,10 +15,10 @@ pytestmark = pytest.mark.no_retry
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("namespaces")
 def test_names_kv_and_calls_stay_correct_through_each_kind_of_fault(seed):
-    with running(
-        Settings(seed=1 if seed is None else seed, nodes=3, voters=1, overtime_s=0)
-    ) as nemesis:
-        nemesis.round("resets", "saturation")
+    seed, mode = 1 if seed is None else seed, link_modes.current() or "first"
+    with running(Settings(seed, nodes=3, voters=1, overtime_s=0, direct_links=mode)) as nemesis:
+        nemesis.round("link_resets", "resets", "saturation")
+        assert nemesis.links.resets or mode != "first"
         nemesis.round("long_partition", "partial_partition", "reboot", "one_way_partition")
         assert all(
             nemesis.model.outcomes[kind] > 10 for kind in ("put", "named", "batch", "append")

@@ -9,6 +9,7 @@ from contextlib import closing, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from tests import link_modes
 from tests.netns.bank.checker import FAULTS, INGREDIENTS, Checker
 from tests.netns.bank.cluster import Cluster
 from tests.netns.failed_runs import keeping_logs
@@ -24,6 +25,9 @@ def main() -> None:
     parser.add_argument("--grace", type=float, default=10.0, help="the grace period in seconds")
     parser.add_argument("--bound", type=float, default=60.0, help="seconds allowed for a recovery")
     parser.add_argument("--sole-voter", action="store_true", help="make the head the only voter")
+    parser.add_argument(
+        "--direct-links", choices=link_modes.MODES, default="first", help="default: first"
+    )
     parser.add_argument("--faults", nargs="+", choices=FAULTS, help="repeat a round of these")
     for option, default, text in (
         ("--only", INGREDIENTS, f"the ingredients, among {', '.join(INGREDIENTS)}"),
@@ -36,7 +40,10 @@ def main() -> None:
     given = parser.parse_args()
     if reason := reason_for_none():
         sys.exit(reason)
-    with nullcontext(given.folder) if given.folder else TemporaryDirectory(prefix="zrb") as name:
+    with (
+        link_modes.applied(given.direct_links),
+        nullcontext(given.folder) if given.folder else TemporaryDirectory(prefix="zrb") as name,
+    ):
         cluster = Cluster(Path(name), grace_s=given.grace, has_voters=not given.sole_voter)
         ingredients = [each for each in given.only if each not in given.without]
         checker = Checker(

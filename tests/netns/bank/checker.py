@@ -15,6 +15,7 @@ from typing import Any
 
 import psutil
 
+from tests import link_modes
 from tests.knobs import shrunk, tiny_choice
 from tests.netns.bank.accounts import (
     ACCOUNTS,
@@ -29,7 +30,7 @@ from tests.netns.bank.clerk import Away
 from tests.netns.bank.cluster import GUEST, LEASE_S, NODES, ClerkProcess, Cluster
 from tests.netns.bank.oracle import Oracle
 from tests.netns.bank.teller import CREDITS, DELETIONS, INTERRUPTIONS, RUSH_S
-from tests.netns.hosts import HOME, Host
+from tests.netns.hosts import HOME, Host, LinkCounts
 from tests.waiting import wait_until
 
 FAULTS = {
@@ -39,6 +40,7 @@ FAULTS = {
     "kill_all": 1,
     "reboot_host": 1,
     "power_cut": 3,
+    "link_resets": 3,
     "short_partition": 1,
     "lease_partition": 2,
     "grace_partition": 2,
@@ -124,6 +126,7 @@ class Checker:
     ) -> None:
         self.cluster, self.oracle = cluster, Oracle()
         self.faults = Counter[str]()
+        self.links = LinkCounts()
         self.longest_recovery_s = 0.0
         self.openings_s: list[float] = []
         """For each power cut of all hosts, the time from their boot until every key answered."""
@@ -163,6 +166,7 @@ class Checker:
     def summary(self) -> str:
         return (
             f"transfers: {dict(self.oracle.counts)}\nfaults: {dict(sorted(self.faults.items()))}\n"
+            f"{self.links}\n"
             f"longest recovery: {self.longest_recovery_s:.1f} s\n"
             f"opening the keys after each power cut: {[round(s, 1) for s in self.openings_s]} s"
         )
@@ -223,6 +227,7 @@ class Checker:
             self.faults["idle_period"] += 1
             time.sleep(idle_s)
         for fault in faults:
+            self.links.sample(self.cluster.hosts[0])
             self._note(fault)
             self._rush()
             getattr(self, fault)()
@@ -235,6 +240,9 @@ class Checker:
         self._audit()
         recovery_s = time.monotonic() - healed_at
         self.longest_recovery_s = max(self.longest_recovery_s, recovery_s)
+        self.links.sample(self.cluster.hosts[0])
+        if mode := link_modes.current():
+            assert bool(self.links.opened) == (mode != "off"), str(self.links)
         self._note(f"audited after {recovery_s:.1f} s: {self.oracle.counts['booked']} transfers")
 
     def _read_logs(self) -> int:
@@ -391,6 +399,12 @@ class Checker:
         self.cluster.start(nodes)
 
     # -- Partitions ------------------------------------------------------------------------------
+
+    def link_resets(self) -> None:
+        """Reset the direct links of a host several times, each during a burst of transfers."""
+        for _ in range(6):
+            self.links.resets += self.cluster.hosts[self._rng.choice(NODES)].reset_direct_links()
+            self._rush()
 
     def short_partition(self) -> None:
         self._partition(self._rng.uniform(0.2, 0.6 * LEASE_S))

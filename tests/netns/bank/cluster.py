@@ -89,17 +89,20 @@ class Cluster:
         self._hosts = Hosts(folder)
         self.hosts = [self._hosts.add(f"n{node}") for node in (*NODES, GUEST)]
         self.clerks: dict[int, ClerkProcess] = {}
+        self._limits: str | None = None
         for host in self.hosts:
             host.env["PYTHONPATH"] = f"{_ROOT}:{_LIBRARY}"
 
     def boot(self, nodes: Iterable[int]) -> None:
-        """Power hosts on, with the limits of this process. Their nodes do not start yet."""
+        """Power hosts on, with this process's limits at the first boot. No node starts yet."""
+        if self._limits is None:
+            self._limits = os.environ.get(knobs.VALUES_VARIABLE, "")
         for node in nodes:
             host = self.hosts[node]
             if not host.is_on:
                 host.power_on()
-            host.env.setdefault(knobs.VALUES_VARIABLE, os.environ.get(knobs.VALUES_VARIABLE, ""))
-            self.hosts[GUEST].env[knobs.VALUES_VARIABLE] = host.env[knobs.VALUES_VARIABLE]
+            host.env[knobs.VALUES_VARIABLE] = self._limits
+            self.hosts[GUEST].env[knobs.VALUES_VARIABLE] = self._limits
             self.clerks[node] = ClerkProcess(host)
 
     def write_module(self, name: str, source: str) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 
 from tests.house.sources import ROOT
+from tests import link_modes
 from tests.netns.hosts import Host, Program
 
 _SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", "/dev", "/sys")
@@ -39,6 +40,7 @@ class Container:
     ) -> None:
         self._host = host
         env = {"PATH": host.env["PATH"], "HOME": "/", "LANG": "C.UTF-8"} | env
+        env |= link_modes.environment()
         self._as_user = [
             *("setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", "--no-new-privs"),
             *("env", "--ignore-environment", *map("=".join, env.items())),

@@ -7,6 +7,7 @@ import sys
 import time
 from dataclasses import asdict
 
+from tests.link_modes import MODES
 from tests.netns.nemesis.runner import FAULTS, Settings, running
 from tests.netns.network import reason_for_none
 
@@ -18,7 +19,10 @@ def main() -> None:
     parser.add_argument("--faults", nargs="+", choices=FAULTS, help="repeat a round of these")
     for name, default in asdict(Settings()).items():
         flag = "--" + name.replace("_", "-")
-        parser.add_argument(flag, type=type(default), default=default, help=f"default: {default}")
+        choices = MODES if name == "direct_links" else None
+        parser.add_argument(
+            flag, type=type(default), default=default, choices=choices, help=f"default: {default}"
+        )
     given = vars(parser.parse_args())
     if reason := reason_for_none():
         sys.exit(reason)

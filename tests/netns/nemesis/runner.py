@@ -16,14 +16,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from tests import link_modes
 from tests.netns.failed_runs import keeping_logs
-from tests.netns.hosts import PORT, Host, Hosts, Program
+from tests.netns.hosts import PORT, Host, Hosts, LinkCounts, Program
 from tests.netns.nemesis import client
 from tests.netns.nemesis.model import Event, Model, read_history
 from tests.netns.network import LAN
 from tests.waiting import wait_until
 
-HARMLESS = ("resets", "saturation", "brief_partition")
+HARMLESS = ("resets", "link_resets", "saturation", "brief_partition")
 """The faults that may end no node or actor, and fail no operation."""
 FAULTS = (*HARMLESS, "one_way_partition", "partial_partition", "long_partition", "reboot")
 """The methods of Nemesis that inject a fault."""
@@ -43,6 +44,8 @@ class Settings:
     bound_s: float = 60.0
     overtime_s: float = 12.0
     """Half of the partial partitions last this much longer, so that a link times out."""
+    direct_links: str = "first"
+    """A mode of tests/link_modes.py."""
 
 
 class _Client(NamedTuple):
@@ -59,6 +62,7 @@ class Nemesis:
 
     def __init__(self, hosts: Hosts, settings: Settings) -> None:
         self.model, self.faults = Model(), Counter[str]()
+        self.links = LinkCounts()
         self.longest_recovery_s = 0.0
         self._settings, self._rng = settings, random.Random(settings.seed)
         self._log = hosts.folder / "faults.log"
@@ -79,6 +83,7 @@ class Nemesis:
         return (
             f"operations: {dict(sorted(self.model.outcomes.items()))}\n"
             f"faults: {dict(sorted(self.faults.items()))}\n"
+            f"{self.links}\n"
             f"longest recovery: {self.longest_recovery_s:.1f} s"
         )
 
@@ -152,6 +157,7 @@ class Nemesis:
         before = self._identities()
         self._start_clients(self._hosts)
         wait_until(self._are_clients_working, self._settings.bound_s)
+        self.links.sample(self._hosts[0])
         for fault in faults:
             self._note(fault)
             getattr(self, fault)()
@@ -169,6 +175,8 @@ class Nemesis:
             assert before.items() <= after.items(), f"{faults} replaced {before} with {after}"
         recovery_s = time.monotonic() - healed_at
         self.longest_recovery_s = max(self.longest_recovery_s, recovery_s)
+        self.links.sample(self._hosts[0])
+        assert bool(self.links.opened) == (self._settings.direct_links != "off"), str(self.links)
         self._note(f"checked {len(events)} operations after {recovery_s:.1f} s")
 
     def _are_clients_working(self) -> bool:
@@ -259,6 +267,12 @@ class Nemesis:
                 self._start_clients(self._hosts)
             time.sleep(self._rng.uniform(0, 0.4))
 
+    def link_resets(self) -> None:
+        """Reset only the direct links, so that their messages go on through the relay."""
+        for _ in range(8):
+            self.links.resets += self._rng.choice(self._hosts).reset_direct_links()
+            time.sleep(self._rng.uniform(0, 0.4))
+
     def saturation(self) -> None:
         """Fill a slow link with calls in both directions, for longer than a lease."""
         slow, other = self._rng.sample(self._hosts, 2)
@@ -313,6 +327,7 @@ def _failures(events: list[Event]) -> list[Event]:
 def running(settings: Settings) -> Iterator[Nemesis]:
     """Provide a started cluster, and keep its history and logs if the block fails."""
     with (
+        link_modes.applied(settings.direct_links),
         TemporaryDirectory(prefix="zrn") as folder,
         keeping_logs(Path(folder), f"nemesis-seed{settings.seed}"),
         contextlib.closing(Hosts(Path(folder))) as hosts,
