@@ -98,6 +98,7 @@ def test_resets_and_a_closed_transfer_port_only_delay_calls_and_objects(hosts):
     for host in [head, worker] * 4:
         next_turn(caller)
         assert host.reset_connections(port=PORT)
+        host.reset_direct_links()
     finish(caller)
     assert "is gone" not in head.node_log() + worker.node_log()
 
