@@ -147,11 +147,13 @@ def test_a_revocation_ends_a_link_without_the_help_of_the_caller_or_the_revoked_
     worker.run("kill", "-STOP", str(pid))
     (driver,) = psutil.Process(caller.process.pid).children()
     driver.suspend()
-    assert connections(head)
-    head.run("zray-node keys revoke worker")
-    wait_until(lambda: not connections(head), what="the end of the link")
-    driver.resume()
-    caller.process.send_signal(signal.SIGCONT)  # nsenter stops if its child does.
+    try:
+        assert connections(head)
+        head.run("zray-node keys revoke worker")
+        wait_until(lambda: not connections(head), what="the end of the link")
+    finally:
+        driver.resume()
+        caller.process.send_signal(signal.SIGCONT)  # nsenter stops if its child does.
     assert "ActorDiedError" in caller.wait(check=False)
 
 
