@@ -11,8 +11,8 @@ from pathlib import Path
 
 import psutil
 
-from tests.house.sources import ROOT
 from tests import link_modes
+from tests.house.sources import ROOT
 from tests.netns.hosts import Host, Program
 
 _SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", "/dev", "/sys")
