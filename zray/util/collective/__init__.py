@@ -10,18 +10,21 @@ The API:
     operations.py      allreduce, reduce, broadcast, allgather, reducescatter, send, recv, barrier
     types.py           ReduceOp and Backend
 
-The implementation, from the bottom up (the first four do no I/O):
+The implementation, from the bottom up (the first five do no I/O):
     buffers.py         the double buffers that the ranks of a node share
     shm_algorithms.py  the operations within a node, as steps separated by barriers
     group.py           a rank's view of its group: mismatched calls and failures
     roster.py          tracks which ranks have arrived at a rendezvous
+    link_protocol.py   the protocol of the direct links between leaders
     process_vm.py      reads the memory of another rank directly
     segment.py         the layout of a node's shared memory
     wakeups.py         sockets that wake sleeping ranks and detect their death
     intra_node.py      runs the steps of an operation, with the barrier between them
     communicator.py    one rank's resources, and its handling of failures
     rendezvous.py      the actor through which ranks find each other
-    inter_node.py      exchanges between leaders, through that actor and the object store
+    link_mesh.py       a leader's TLS connections to the other leaders
+    link_rounds.py     runs a round on those, and repairs it through that actor
+    inter_node.py      exchanges between leaders, on the links or through the actor and the stores
     bootstrap.py       connects the ranks of a new group
     arrays.py          flat views of numpy arrays and torch tensors
     algorithms.py      the operations on one node and on several

@@ -90,9 +90,7 @@ class MultiNode(SingleNode):
 
     def _report_mismatch(self, mismatch: CallMismatchError) -> None:
         try:
-            self._bridge.exchange(
-                None, f"{MISMATCH_PREFIX}{mismatch}", limit_s=self._communicator.limit_s
-            )
+            self._bridge.barrier(f"{MISMATCH_PREFIX}{mismatch}", limit_s=self._communicator.limit_s)
         except CallMismatchError:
             return  # Expected: all leaders now raise it.
 
@@ -119,7 +117,7 @@ class MultiNode(SingleNode):
         self._local_phase(shm_algorithms.barrier(), call)
 
         def exchange() -> None:
-            self._bridge.exchange(None, call, limit_s=self._communicator.limit_s)
+            self._bridge.barrier(call, limit_s=self._communicator.limit_s)
 
         self._global_phase(exchange, (), call)
 

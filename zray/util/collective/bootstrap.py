@@ -19,9 +19,11 @@ from typing import Any
 from zray import api
 from zray.client import global_state
 from zray.context import get_runtime_context
+from zray.protocol import knobs
 from zray.util.collective.communicator import Communicator
 from zray.util.collective.group import GroupState
 from zray.util.collective.inter_node import Bridge
+from zray.util.collective.link_mesh import may_link
 from zray.util.collective.rendezvous import Membership, RankExit, RankInfo, Refused, get_rendezvous
 from zray.util.collective.segment import Segment, new_segment
 from zray.util.collective.wakeups import Wakeups
@@ -34,6 +36,11 @@ _REPLY_GRACE_S = 5.0
 """Extra time, so that the rendezvous reports the missing ranks before the caller times out."""
 _CONNECT_S = 5.0
 """The minimum time that the ranks of a node get to connect, however late the last one joined."""
+_LINKS_MARK = "-links-"
+"""A rank that can have direct links appends this and its process id to its address. Ranks of
+release 0.5 accept any address, whereas they could not unpickle a further field of RankInfo."""
+_LINKED_NODES_MAX = knobs.tunes(128)
+"""A collective group on more nodes gets no direct links."""
 
 
 def join(
@@ -52,6 +59,8 @@ def join(
     with listener:
         # Use an abstract socket, which leaves no file behind if this process dies.
         address = f"\0zray-collective-{secrets.token_hex(8)}"
+        if may_link(runtime):
+            address += _LINKS_MARK + runtime.connection.process.hex()
         listener.bind(address)
         listener.listen(group.size)
         own_info = RankInfo(
@@ -90,26 +99,42 @@ def join(
     communicator = Communicator(
         group, ranks, segment=Segment(fd, len(ranks)), wakeups=Wakeups(streams), limit_s=limit_s
     )
-    communicator.on_end = _ExitNotifier(group, actor, membership.key)
     nodes: dict[str, list[int]] = {}
     for info in membership.members:
         nodes.setdefault(info.node, []).append(info.rank)
     leaders = [ranks_of_node[0] for ranks_of_node in nodes.values()]
-    bridge = Bridge(group, actor, membership, leaders) if len(nodes) > 1 else None
+    bridge = None
+    if len(nodes) > 1:
+        peers = _peers_to_link(group.rank, [membership.members[rank] for rank in leaders])
+        bridge = Bridge(group, actor, membership, leaders, peers)
+    communicator.on_end = _ExitNotifier(group, actor, membership.key, bridge)
     return communicator, bridge, list(nodes.values())
 
 
-class _ExitNotifier:
-    """Notifies the rendezvous that a rank has aborted or left the group."""
+def _peers_to_link(rank: int, leaders: Sequence[RankInfo]) -> dict[int, bytes]:
+    """Return the other leaders' processes, if this rank is a leader and all leaders can link."""
+    processes = {info.rank: info.address.partition(_LINKS_MARK)[2] for info in leaders}
+    if rank not in processes or not all(processes.values()) or len(leaders) > _LINKED_NODES_MAX:
+        return {}
+    return {peer: bytes.fromhex(process) for peer, process in processes.items() if peer != rank}
 
-    def __init__(self, group: GroupState, actor: Any, key: bytes) -> None:
+
+class _ExitNotifier:
+    """Notifies the rendezvous that a rank has aborted or left the group, and closes its links."""
+
+    def __init__(self, group: GroupState, actor: Any, key: bytes, bridge: Bridge | None) -> None:
+        self._bridge = bridge
         self._group = group
         self._actor = actor
         self._key = key
 
     def __call__(self) -> None:
         ended = RankExit(self._group.rank, self._group.exit_reason)
-        self._actor.end.remote(self._group.name, self._key, ended)
+        try:
+            self._actor.end.remote(self._group.name, self._key, ended)
+        finally:
+            if self._bridge is not None:
+                self._bridge.close()
 
 
 def _connect(

@@ -1,24 +1,31 @@
 """Exchanges data between the leaders of a group's nodes.
 
-Small arrays pass through the rendezvous actor. Larger ones go through the object store, and the
+The leaders use direct links while all of them have theirs (link_protocol.py). Otherwise small
+arrays pass through the rendezvous actor. Larger ones then go through the object store, and the
 actor relays only their references.
 
 A large allreduce is a reduce-scatter followed by an allgather, so each byte crosses the network
 twice, as in a ring, for any number of nodes. With two nodes or little data, each node instead
-fetches and reduces all arrays, which saves a round.
+fetches and reduces all arrays, which saves a round. Every path reduces in the order of the leaders,
+so all give the same bits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from zray import api, errors
+from zray.client import global_state
 from zray.protocol import knobs
-from zray.util.collective.buffers import Array
+from zray.util.collective.buffers import BYTES, Array
 from zray.util.collective.group import GroupState
+from zray.util.collective.link_mesh import Mesh
+from zray.util.collective.link_protocol import Phase
+from zray.util.collective.link_rounds import Rounds
 from zray.util.collective.rendezvous import Membership, RankExit, Refused, is_alive
 from zray.util.collective.shm_algorithms import fold
 
@@ -28,6 +35,11 @@ _ONE_ROUND_BYTES = knobs.tunes(4 << 20)
 """The most that a node fetches for a one-round allreduce. A second round costs milliseconds."""
 _PIECE_BYTES = knobs.tunes(32 << 20)
 """Arrays are reduced in pieces of this size. Each store needs space for two of them."""
+_LINKED_ONE_ROUND_BYTES = knobs.tunes(256 << 10)
+"""The most that a leader receives on its links for a one-round allreduce."""
+_LINKED_PIECE_BYTES = knobs.tunes(4 << 20)
+"""On links, arrays are reduced in pieces of this size."""
+_NO_BYTES = np.empty(0, BYTES)
 _REPLY_GRACE_S = 5.0
 """Extra time, so that the rendezvous reports the missing ranks before the caller times out."""
 _LOCAL_REPORT_GRACE_S = 1.0
@@ -39,18 +51,61 @@ class Bridge:
 
     Args:
         ranks: all leaders in order, including this one.
+        peers: the process of each other leader by rank, or nothing if the group gets no links.
     """
 
     def __init__(
-        self, group: GroupState, rendezvous: Any, membership: Membership, ranks: Sequence[int]
+        self,
+        group: GroupState,
+        rendezvous: Any,
+        membership: Membership,
+        ranks: Sequence[int],
+        peers: Mapping[int, bytes],
     ) -> None:
         self._group = group
         self._rendezvous = rendezvous
         self._membership = membership
-        self._ranks = ranks
+        self._ranks = list(ranks)
+        self._get = partial(_get, group, membership)
         self._sequences: dict[tuple[int, ...], int] = {}
+        self._rounds: Rounds | None = None
+        self._scratch = _NO_BYTES
+        if peers:
+            runtime = global_state.runtime()
+            self._rounds = Rounds(
+                runtime,
+                group,
+                Mesh(runtime, membership.key, group.rank, peers),
+                rendezvous=rendezvous,
+                key=membership.key,
+                ranks=ranks,
+                get=self._get,
+            )
 
-    def exchange(
+    @property
+    def _own_index(self) -> int:
+        return self._ranks.index(self._group.rank)
+
+    def close(self) -> None:
+        self._scratch = _NO_BYTES
+        if self._rounds is not None:
+            self._rounds.mesh.close()
+
+    def _linked_rounds(self, ranks: Sequence[int] = ()) -> Rounds | None:
+        """Return the rounds on the links, if the next exchange among these ranks takes those."""
+        rounds = self._rounds
+        if rounds is None or rounds.mesh.agreement.phase is not Phase.LINKED:
+            return None
+        return rounds if not ranks or list(ranks) == self._ranks else None
+
+    def barrier(self, call: str, *, limit_s: float) -> None:
+        """Wait for all leaders. This and the other operations raise the errors of _exchange()."""
+        if self._linked_rounds() is None:
+            self._exchange(None, call, limit_s=limit_s)
+        else:
+            self.allgather(_NO_BYTES, call, limit_s=limit_s)
+
+    def _exchange(
         self, payload: Any, call: str, *, limit_s: float, ranks: Sequence[int] = ()
     ) -> list[Any]:
         """Contribute a payload, and return the payloads of all ranks in their order.
@@ -62,12 +117,15 @@ class Bridge:
         participants = tuple(ranks or self._ranks)
         sequence = self._sequences[participants] = self._sequences.get(participants, 0) + 1
         own_rank = self._group.rank
+        rounds = self._rounds if list(participants) == self._ranks else None
+        # A leader of an earlier release reads no vote, and its group has no links.
+        vote = () if rounds is None else (int(rounds.mesh.vote()),)
         ref = self._rendezvous.exchange.remote(
             self._membership.key,
             (participants, sequence),
             own_rank,
             ranks=participants,
-            payload=(call, payload),
+            payload=(call, payload, *vote),
             limit_s=limit_s + _LOCAL_REPORT_GRACE_S,
         )
         reply = self._get(ref, call, limit_s=limit_s + _REPLY_GRACE_S)
@@ -77,45 +135,97 @@ class Bridge:
         if isinstance(reply, Refused):
             self._group.on_timeout(reply.missing, call, limit_s=limit_s)
             raise self._group.error()
-        self._group.check_agreement(participants, [peer_call for peer_call, _item in reply])
-        return [item for _call, item in reply]
+        calls, items, *votes = zip(*reply, strict=True)
+        if rounds is not None:
+            rounds.on_all_arrived()
+            rounds.mesh.on_votes(votes[0])
+        self._group.check_agreement(participants, calls)
+        return list(items)
 
     def allreduce(
         self, values: Array, ufunc: np.ufunc, call: str, *, out: Array, limit_s: float
     ) -> None:
         """Reduce the arrays of all leaders into `out`, which may be `values`."""
-        step = _PIECE_BYTES // values.itemsize
-        size, own_index = len(self._ranks), self._ranks.index(self._group.rank)
-        for start in range(0, max(1, values.size), step):
-            piece, target = values[start : start + step], out[start : start + step]
-            if size == 2 or piece.nbytes * (size - 1) <= _ONE_ROUND_BYTES:
-                parts = self.allgather(piece, call, limit_s=limit_s)
-                if out is values and own_index > 1:  # fold() would overwrite it too early.
-                    parts[own_index] = piece.copy()
-                fold(ufunc, parts, out=target)
-                continue
-            shares = np.array_split(piece, size)
-            refs = [
-                None if index == own_index else api.put(share) for index, share in enumerate(shares)
-            ]
-            incoming = [
-                peer_refs[own_index] for peer_refs in self.exchange(refs, call, limit_s=limit_s)
-            ]
-            others = [ref for ref in incoming if ref is not None]
-            fetched: Any = iter(self._get(others, call, limit_s=limit_s))
-            parts = [shares[own_index] if ref is None else next(fetched) for ref in incoming]
-            reduced = np.empty_like(shares[own_index])
-            fold(ufunc, parts, out=reduced)
-            everything = self.allgather(reduced, call, limit_s=limit_s)
-            for share, result in zip(np.array_split(target, size), everything, strict=True):
-                share[:] = result
+        start = 0
+        while True:
+            rounds = self._linked_rounds()
+            end = start + (_PIECE_BYTES if rounds is None else _LINKED_PIECE_BYTES) // out.itemsize
+            piece = values[start:end]
+            target = piece if out is values else out[start:end]
+            if rounds is None:
+                self._reduce_through_actor(piece, ufunc, call, out=target, limit_s=limit_s)
+            else:
+                self._reduce_on_links(rounds, piece, ufunc, call, out=target, limit_s=limit_s)
+            if end >= values.size:
+                return
+            start = end
+
+    def _reduce_through_actor(
+        self, piece: Array, ufunc: np.ufunc, call: str, *, out: Array, limit_s: float
+    ) -> None:
+        size = len(self._ranks)
+        own_index = self._own_index
+        if size == 2 or piece.nbytes * (size - 1) <= _ONE_ROUND_BYTES:
+            self._fold(ufunc, self.allgather(piece, call, limit_s=limit_s), out=out)
+            return
+        shares = np.array_split(piece, size)
+        refs = [
+            None if index == own_index else api.put(share) for index, share in enumerate(shares)
+        ]
+        incoming = [
+            peer_refs[own_index] for peer_refs in self._exchange(refs, call, limit_s=limit_s)
+        ]
+        others = [ref for ref in incoming if ref is not None]
+        fetched: Any = iter(self._get(others, call, limit_s=limit_s))
+        parts = [shares[own_index] if ref is None else next(fetched) for ref in incoming]
+        reduced = np.empty_like(shares[own_index])
+        fold(ufunc, parts, out=reduced)
+        everything = self.allgather(reduced, call, limit_s=limit_s)
+        for share, result in zip(np.array_split(out, size), everything, strict=True):
+            share[:] = result
+
+    def _reduce_on_links(
+        self,
+        rounds: Rounds,
+        piece: Array,
+        ufunc: np.ufunc,
+        call: str,
+        *,
+        out: Array,
+        limit_s: float,
+    ) -> None:
+        size = len(self._ranks)
+        is_one_round = size == 2 or piece.nbytes * (size - 1) <= _LINKED_ONE_ROUND_BYTES
+        shares = [piece.view(BYTES)] * size if is_one_round else _split(piece, size)
+        share_bytes = shares[self._own_index].size
+        if self._scratch.size < size * share_bytes:
+            self._scratch = np.empty(size * share_bytes, BYTES)
+        into = list(self._scratch[: size * share_bytes].reshape(size, share_bytes))
+        parts = [part.view(out.dtype) for part in rounds.run(shares, into, call, limit_s=limit_s)]
+        if is_one_round:
+            self._fold(ufunc, parts, out=out)
+            return
+        results = _split(out, size)
+        reduced = results[self._own_index]
+        self._fold(ufunc, parts, out=reduced.view(out.dtype))
+        rounds.run([reduced] * size, results, call, limit_s=limit_s)
+
+    def _fold(self, ufunc: np.ufunc, parts: list[Array], *, out: Array) -> None:
+        own_index = self._own_index
+        if own_index > 1 and np.may_share_memory(parts[own_index], out):
+            parts[own_index] = parts[own_index].copy()  # fold() would overwrite it too early.
+        fold(ufunc, parts, out=out)
 
     def allgather(
         self, values: Array, call: str, *, limit_s: float, ranks: Sequence[int] = ()
     ) -> list[Array]:
         """Return the arrays of all leaders. The caller must not write to those of other nodes."""
+        if (rounds := self._linked_rounds(ranks)) is not None:
+            size = len(self._ranks)
+            parts = rounds.run([values.view(BYTES)] * size, [None] * size, call, limit_s=limit_s)
+            return [part.view(values.dtype) for part in parts]
         payload = values if values.nbytes <= _INLINE_BYTES else api.put(values)
-        gathered = self.exchange(payload, call, limit_s=limit_s, ranks=ranks)
+        gathered = self._exchange(payload, call, limit_s=limit_s, ranks=ranks)
         gathered[(ranks or self._ranks).index(self._group.rank)] = values
         large = [index for index, item in enumerate(gathered) if not isinstance(item, np.ndarray)]
         if large:  # Fetch them concurrently.
@@ -124,14 +234,21 @@ class Bridge:
                 gathered[index] = array
         return gathered
 
-    def _get(self, refs: Any, call: str, *, limit_s: float) -> Any:
-        """Get values, and raise CollectiveError if a rank or the rendezvous is lost."""
-        try:
-            return api.get(refs, timeout=limit_s)
-        except errors.ClusterError as error:
-            dead = [info.rank for info in self._membership.members if not is_alive(info)]
-            if dead:
-                self._group.on_rank_lost(dead[0], "")
-            else:
-                self._group.on_interrupted(call, error)
-            raise self._group.error() from error
+
+def _split(values: Array, count: int) -> list[Array]:
+    """Return the bytes of `count` shares of nearly the same length."""
+    step = -(-values.size // count)
+    return [values[index * step : (index + 1) * step].view(BYTES) for index in range(count)]
+
+
+def _get(group: GroupState, membership: Membership, refs: Any, call: str, *, limit_s: float) -> Any:
+    """Get values, and raise CollectiveError if a rank or the rendezvous is lost."""
+    try:
+        return api.get(refs, timeout=limit_s)
+    except errors.ClusterError as error:
+        dead = [info.rank for info in membership.members if not is_alive(info)]
+        if dead:
+            group.on_rank_lost(dead[0], "")
+        else:
+            group.on_interrupted(call, error)
+        raise group.error() from error
