@@ -37,7 +37,7 @@ _PIECE_BYTES = knobs.tunes(32 << 20)
 """Arrays are reduced in pieces of this size. Each store needs space for two of them."""
 _LINKED_ONE_ROUND_BYTES = knobs.tunes(256 << 10)
 """The most that a leader receives on its links for a one-round allreduce."""
-_LINKED_PIECE_BYTES = knobs.tunes(4 << 20)
+_LINKED_PIECE_BYTES = knobs.tunes(8 << 20)
 """On links, arrays are reduced in pieces of this size."""
 _NO_BYTES = np.empty(0, BYTES)
 _REPLY_GRACE_S = 5.0

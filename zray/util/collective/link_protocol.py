@@ -10,6 +10,7 @@ the peer's message has not acknowledged it, so the peer deposits it, and the lea
 
 from __future__ import annotations
 
+import math
 import struct
 from collections import deque
 from collections.abc import Collection
@@ -217,6 +218,14 @@ class Swap:
             self.is_linked = False
             commands += Command.CUT, Command.CONFIRM
         return commands
+
+    # -- queries ---------------------------------------------------------------------------------
+
+    @property
+    def advance_at(self) -> float:
+        """The time at which advance() has commands, unless an event comes first."""
+        awaits_reply = not self.is_linked or (self._is_deposited and self.received is None)
+        return math.inf if awaits_reply else self.active_at + SILENCE_S
 
     def check(self) -> None:
         assert self.received is not None or not self.is_done

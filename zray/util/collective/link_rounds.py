@@ -18,7 +18,7 @@ from zray.protocol import knobs
 from zray.util.collective.buffers import Array
 from zray.util.collective.group import LEFT, GroupState
 from zray.util.collective.link_mesh import Mesh
-from zray.util.collective.link_protocol import SILENCE_S, Command, Message, Swap
+from zray.util.collective.link_protocol import Command, Message, Swap
 from zray.util.collective.rendezvous import RankExit, Refused
 
 if TYPE_CHECKING:
@@ -134,14 +134,9 @@ class Rounds:
             deadline = min(swap.active_at for swap in pending.values()) + round_.limit_s + _GRACE_S
             if now >= deadline:
                 self._time_out(round_, pending)
-            # A swap that has a deposit and still lacks the peer's message only waits for a reply.
-            silences = [
-                swap.active_at + SILENCE_S
-                for peer, swap in pending.items()
-                if swap.is_linked and (peer not in round_.deposits or swap.received is not None)
-            ]
+            until = min(deadline, *(swap.advance_at for swap in pending.values()))
             watched = {peer: events[peer] for peer, swap in pending.items() if swap.is_linked}
-            self.mesh.wait(watched, has_reply, min([deadline, *silences]))
+            self.mesh.wait(watched, has_reply, until)
 
     def _serve(self, round_: _Round, peer: int, swap: Swap) -> int:
         """Advance one swap, and return the poll events that its link waits for."""
