@@ -109,6 +109,7 @@ PURE = (
     "zray.gateway.majordomo",
     "zray.serialization.safe_codec",
     "zray.util.scheduling_strategies",
+    *("zray.util.collective.buffers", "zray.util.collective.link_protocol"),
 )
 # In zray.brokers, each package's docstring marks its pure modules with P.
 IMPURE_LIBRARIES = {

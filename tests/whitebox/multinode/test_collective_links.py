@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import os
 import signal
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -15,12 +19,14 @@ import pytest
 
 import zray
 import zray.util.collective as col
+from tests import last_release
 from tests.cluster.ranks import Rank, check_operations, each_operation, on_all, ones
 from tests.leases import DEFAULT_LEASE_S
 from tests.waiting import wait_until
 from zray.client import global_state
 from zray.errors import CollectiveError, TaskCancelledError
 from zray.protocol import messages
+from zray.state import ask
 from zray.testing import Cluster
 from zray.util.collective import bootstrap, group_manager, link_protocol
 from zray.util.collective.link_protocol import Phase
@@ -84,6 +90,11 @@ def link(ranks: list[Any]) -> int:
         return found[0] is Phase.LINKED and found
 
     return wait_until(linked)[1]
+
+
+def link_up() -> None:
+    """Do as link() does, from within a leader."""
+    wait_until(lambda: state()[0] is Phase.LINKED)
 
 
 def set_timeout(limit_s: float) -> None:
@@ -321,21 +332,36 @@ def test_operations_do_not_wait_for_a_dial(new_group: Any, is_refused: bool) -> 
     assert epoch > 0 or not is_refused
 
 
+def test_a_driver_and_an_async_actor_get_links(nodes: Cluster) -> None:
+    def work(rank: int) -> tuple[float, float]:
+        col.init_collective_group(2, rank)
+        try:
+            link_up()
+            return ones(100_000)
+        finally:
+            col.destroy_collective_group()
+
+    @zray.remote(num_cpus=0, resources={"node1": 1})
+    class Async:
+        async def work(self) -> tuple[float, float]:
+            return work(1)
+
+    other = Async.remote()
+    ref = other.work.remote()
+    assert work(0) == zray.get(ref) == (2, 2)
+    zray.kill(other)
+
+
 def test_a_waiting_task_releases_its_cpu_and_can_be_cancelled(nodes: Cluster) -> None:
     @zray.remote(num_cpus=1, resources={"node1": 1}, max_retries=0)
     def waiter() -> None:
         col.init_collective_group(2, 1, gloo_timeout=600_000)
-        while state()[0] is not Phase.LINKED:
-            pass
+        link_up()
         link_protocol.SILENCE_S = 1e3  # Otherwise a call to the actor could release the CPU.
         try:
             col.barrier()
         finally:
             link_protocol.SILENCE_S = 0.5
-
-    def link_up() -> None:
-        while state()[0] is not Phase.LINKED:
-            pass
 
     other = Rank.options(resources={"node0": 1}).remote()
     waiting = waiter.remote()
@@ -374,7 +400,7 @@ def test_a_destroyed_group_leaves_no_link(new_group: Any, is_linked: bool) -> No
         return len(links.expected), sum(each.socket.fileno() >= 0 for each in links.endpoints)
 
     def open_links() -> int:
-        statuses = global_state.runtime().rpc.query("cluster_status")["status_of"].values()
+        statuses = ask("cluster_status")["status_of"].values()
         return sum(each["cluster"]["direct_links"]["open"] for each in statuses)
 
     ranks = new_group([0, 1, 2], is_linked=False)
@@ -384,3 +410,49 @@ def test_a_destroyed_group_leaves_no_link(new_group: Any, is_linked: bool) -> No
     on_all(ranks, leave)
     wait_until(lambda: on_all(ranks, leftovers) == [(0, 0)] * 3)
     wait_until(lambda: open_links() == 0)
+
+
+MIXED_PROGRAM = """
+import sys
+import numpy as np
+import zray
+import zray.util.collective as col
+
+@zray.remote(num_cpus=0)
+def total(rank):
+    col.init_collective_group(3, rank)
+    array = np.ones(100_000)
+    for _ in range(5):
+        col.allreduce(array)
+    col.destroy_collective_group()
+    return float(array.min())
+
+zray.init(sys.argv[1])
+refs = [total.options(resources={f"node{rank}": 1}).remote(rank) for rank in range(3)]
+assert zray.get(refs) == [3.0**5] * 3
+"""
+
+
+def test_ranks_of_the_last_release_share_a_group_with_new_ones(place: Any, tmp_path: Path) -> None:
+    old = last_release.install(tmp_path / "old")
+    new = Path(sys.executable).parent
+    env = {name: value for name, value in place.env.items() if name != "PYTHONPATH"}
+
+    def run(*command: Any) -> bytes:
+        options = {"env": env, "cwd": place.folder, "timeout": 90, "stdout": subprocess.PIPE}
+        return subprocess.run(command, check=True, **options).stdout
+
+    def start(programs: Path, node: int, *arguments: str) -> str:
+        sizes = ("--num-cpus", "1", "--object-store-memory", "100MiB")
+        own = ("--resources", json.dumps({f"node{node}": 1}), "--dir", place.folder / str(node))
+        started = run(programs / "zray-node", "start", "--json", *sizes, *own, *arguments)
+        return json.loads(started)["address"]
+
+    try:
+        head = start(old, 0, "--head", "--port", "0")
+        start(new, 1, "--join", head)
+        start(new, 2, "--join", head)
+        run(old / "python", "-c", MIXED_PROGRAM, place.folder / "0")
+    finally:
+        for node in (2, 1, 0):
+            run(new / "zray-node", "stop", "--force", "--dir", place.folder / str(node))

@@ -67,6 +67,7 @@ class Rounds:
         ranks: Sequence[int],
         get: Callable[..., Any],
     ) -> None:
+        self._connection = runtime.connection
         self._results = runtime.results
         self._group = group
         self.mesh = mesh
@@ -87,6 +88,7 @@ class Rounds:
             CollectiveError: a rank is lost or timed out.
             CallMismatchError: a rank made a different call.
         """
+        self._connection.check_usable()  # A forked child must not write to its parent's links.
         self._number += 1
         now = time.monotonic()
         vote = int(self.mesh.vote())
@@ -141,7 +143,8 @@ class Rounds:
     def _serve(self, round_: _Round, peer: int, swap: Swap) -> int:
         """Advance one swap, and return the poll events that its link waits for."""
         events = 0
-        if (wire := self.mesh.wires.get(peer)) is None:
+        # A link that opens during a round belongs to the next epoch.
+        if not swap.is_linked or (wire := self.mesh.wires.get(peer)) is None:
             swap.on_broken()
         else:
             try:
@@ -187,12 +190,10 @@ class Rounds:
         if awaited[peer].key not in self._results:
             return
         reply = self._get(awaited.pop(peer), round_.call, limit_s=round_.limit_s)
-        if isinstance(reply, RankExit):
-            # A rank that comes after the others have timed out may still find their messages.
-            has_aborted = reply.reason not in ("", f"{peer} {LEFT}")
-            if swap.received is None or has_aborted:
-                self._group.on_rank_lost(reply.rank, reply.reason)
-                raise self._group.error()
+        # A rank that comes after the others have timed out may still find their messages.
+        if isinstance(reply, RankExit) and (swap.received is None or _has_aborted(reply)):
+            self._group.on_rank_lost(reply.rank, reply.reason)
+            raise self._group.error()
         if awaited is round_.confirmations:
             del round_.deposits[peer]
             round_.left_behind.append((self._number, peer))
@@ -212,7 +213,7 @@ class Rounds:
         # A silent peer may be in the previous round, where it waits for a rank that has stopped.
         ref = self._post("roll call", self._group.rank, self._ranks, limit_s=_ROLL_CALL_S)
         reply = self._get(ref, round_.call, limit_s=round_.limit_s + _DEPOSIT_GRACE_S)
-        if isinstance(reply, RankExit):
+        if isinstance(reply, RankExit) and (reply.rank in pending or _has_aborted(reply)):
             self._group.on_rank_lost(reply.rank, reply.reason)
         absent = reply.missing if isinstance(reply, Refused) else ()
         late = [peer for peer in pending if peer in absent] or list(pending)
@@ -234,3 +235,7 @@ class Rounds:
         return self._rendezvous.exchange.remote(
             self._key, ("links", *ranks, name), rank, ranks=ranks, payload=payload, limit_s=limit_s
         )
+
+
+def _has_aborted(ended: RankExit) -> bool:
+    return ended.reason not in ("", f"{ended.rank} {LEFT}")

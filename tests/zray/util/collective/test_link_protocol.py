@@ -24,7 +24,7 @@ MESSAGES = [
     Message(0, "größe", np.arange(9, 12, dtype=np.uint8)),
 ]
 STREAM_BYTES = 13 + 10 + 1
-"""The header, the call and the data, and the acknowledgement, in either direction."""
+"""The longer direction: the header, the call and the data, and the acknowledgement."""
 NEVER = STREAM_BYTES + 1
 
 
@@ -106,7 +106,7 @@ def test_a_healthy_link_needs_no_actor(joined_bytes, monkeypatch):
         pair = Pair()
         pair.run(seed)
         assert pair.commands == [[], []]
-        assert pair.passes == [1, 1]
+        assert not pair.has_failed
         assert not any(pair.in_flight)
 
 
