@@ -266,11 +266,11 @@ def failure(count: int) -> tuple[int, str, bool]:
 
 def test_a_leader_that_dies_in_an_operation_is_named_and_no_array_changes(new_group: Any) -> None:
     ranks = new_group()
-    on_all(ranks[1:2], inject, 2, 600_000, "kill")
+    on_all(ranks[:1], inject, 1, 600_000, "kill")
     found = on_all(ranks, failure, 300_000)
-    for rank, text, is_unchanged in found[:1] + found[2:]:
-        assert (rank, is_unchanged) == (1, True)
-        assert "rank 1 has died" in text
+    for rank, text, is_unchanged in found[1:]:
+        assert (rank, is_unchanged) == (0, True)
+        assert "rank 0 has died" in text
 
 
 def test_a_timeout_names_the_late_ranks_also_to_themselves(new_group: Any) -> None:
