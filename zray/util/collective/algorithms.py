@@ -131,9 +131,10 @@ class MultiNode(SingleNode):
         # A leader works on another array: none may change before all nodes have their result.
         local = total = values
         if self._lanes.size == 1:
-            total = np.empty_like(values)
+            total = self._bridge.result_like(values)
         elif self._is_leader:
-            local = total = values.copy()
+            local = total = self._bridge.result_like(values)
+            total[:] = values
         self._local_phase(shm_algorithms.reduce(self._lanes, local, ufunc, root=0), call)
 
         def exchange() -> None:

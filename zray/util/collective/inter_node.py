@@ -39,6 +39,8 @@ _LINKED_ONE_ROUND_BYTES = knobs.tunes(256 << 10)
 """The most that a leader receives on its links for a one-round allreduce."""
 _LINKED_PIECE_BYTES = knobs.tunes(8 << 20)
 """On links, arrays are reduced in pieces of this size."""
+_KEPT_RESULT_BYTES = knobs.tunes(64 << 20)
+"""The largest result whose memory a leader reuses. New pages cost a tenth of an allreduce."""
 _NO_BYTES = np.empty(0, BYTES)
 _REPLY_GRACE_S = 5.0
 """Extra time, so that the rendezvous reports the missing ranks before the caller times out."""
@@ -70,6 +72,7 @@ class Bridge:
         self._sequences: dict[tuple[int, ...], int] = {}
         self._rounds: Rounds | None = None
         self._scratch = _NO_BYTES
+        self._result = _NO_BYTES
         if peers:
             runtime = global_state.runtime()
             self._rounds = Rounds(
@@ -87,9 +90,17 @@ class Bridge:
         return self._ranks.index(self._group.rank)
 
     def close(self) -> None:
-        self._scratch = _NO_BYTES
+        self._scratch = self._result = _NO_BYTES
         if self._rounds is not None:
             self._rounds.mesh.close()
+
+    def result_like(self, values: Array) -> Array:
+        """Return an array for the result of a reduction. It is valid until the next call."""
+        if values.nbytes > _KEPT_RESULT_BYTES:
+            return np.empty_like(values)
+        if self._result.size < values.nbytes:
+            self._result = np.empty(values.nbytes, BYTES)
+        return self._result[: values.nbytes].view(values.dtype)
 
     def _linked_rounds(self, ranks: Sequence[int] = ()) -> Rounds | None:
         """Return the rounds on the links, if the next exchange among these ranks takes those."""
