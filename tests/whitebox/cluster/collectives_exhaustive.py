@@ -25,8 +25,8 @@ from tests.cluster.ranks import Rank, on_all, ones
 from tests.leases import DEFAULT_LEASE_S
 from zray.errors import CollectiveError
 from zray.testing import Cluster
-from zray.util.collective.inter_node import Bridge
 from zray.util.collective.intra_node import LocalGroup
+from zray.util.collective.link_mesh import Mesh
 
 NODES = 3
 TYPES = ("?", "i1", "u1", "i2", "i4", "i8", "u8", "f2", "f4", "f8", "g", "c8", "c16")
@@ -111,8 +111,8 @@ def called(name: str, victim: int, step: int, between_nodes: bool) -> None:
     rank, size = col.get_rank(), col.get_collective_group_size()
     array = np.ones(600_000)  # Spans several chunks.
     if rank == victim:
-        owner: Any = Bridge if between_nodes else LocalGroup
-        method = "exchange" if between_nodes else "_barrier"
+        owner: Any = Mesh if between_nodes else LocalGroup
+        method = "vote" if between_nodes else "_barrier"  # A vote precedes each round.
         plain, left = getattr(owner, method), itertools.count(step, -1)
 
         def dies(*arguments: Any, **named: Any) -> Any:
