@@ -21,7 +21,7 @@ import psutil
 import pytest
 
 import zray
-from tests import knobs
+from tests import knobs, link_modes
 from tests.cluster.nodes import COMMAND
 from tests.multinode.commands import printed
 from tests.waiting import wait_until
@@ -35,6 +35,8 @@ NODE_PART = "brokers.peers.direct_links"
 
 @pytest.fixture(autouse=True)
 def links_from_the_first_call():
+    if link_modes.current() in ("off", "cut"):
+        pytest.skip("the test needs a link that only the test ends")
     with knobs.shrunk(SOON):
         yield
 
