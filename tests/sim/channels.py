@@ -5,6 +5,7 @@ As on a unix socket, a message that a process has written survives the death of 
 
 from __future__ import annotations
 
+import math
 import os
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -13,6 +14,8 @@ from typing import TYPE_CHECKING, Any
 from greenlet import GreenletExit
 
 from tests.sim import kernel
+from tests.sim.direct_links import SimLinkSockets
+from zray.net.link_table import LinkTable
 from zray.protocol import messages
 from zray.protocol.buffers import BufferChain
 from zray.protocol.codec import kind_of
@@ -167,9 +170,17 @@ class Transport:
         self.own_id = own_id
         self.arrived: deque[tuple[bytes, bytes, list[bytes]]] = deque()
         self.unsent_bytes: dict[int, int] = {}
-        self.descriptor = self.process.add_descriptor(lambda: self.process.inbox)
+        self.descriptor = self.process.add_descriptor(self._has_input)
+        self._links: SimLinkSockets | None = None
         self._known = self.process.known
         self.process.join_world(own_id)
+
+    def _has_input(self) -> bool:
+        return bool(self.process.inbox or (self._links is not None and self._links.readable))
+
+    def link_sockets(self, table: LinkTable) -> SimLinkSockets:
+        self._links = self._links or SimLinkSockets(table)
+        return self._links
 
     def authorize(self, _secret: bytes, node: bytes) -> None:
         self._node = node
@@ -207,7 +218,8 @@ class Transport:
         if node_of(peer) != self._node:
             world.log_message(arrow, header)
             process.unsent_points += [point] if point else []
-            return self.forward(peer, [header, *payloads], on_sent)
+            world.order_oracle.sent(self.own_id, peer, header)
+            return self._send_remote(peer, [header, *payloads], on_sent)
         if point:
             process.reaches(f"{point}: before")
         world.log_message(arrow, header)
@@ -222,19 +234,55 @@ class Transport:
             process.reaches(f"{point}: after")
         return True
 
+    def _send_remote(
+        self, peer: bytes, frames: list[bytes], on_sent: Callable[[int], object]
+    ) -> bool:
+        link = self._links and self._links.table.by_peer.get(peer)
+        last = link and link.log.header.last
+        is_sent = self.forward(peer, frames, on_sent)
+        if link and link.log.header.last != last and frames[0][1] in _POINTS:
+            self.process.reaches(f"{self.process.unsent_points.pop()}: after")
+        return is_sent
+
     def has_message(self) -> bool:
         return bool(self.arrived)
 
     def poll(self, blocking: bool = False) -> bool:
-        inbox: deque[Envelope] = self.process.inbox
         if kernel.running.is_closed:  # A worker may have caught the end of its thread in a task.
             raise GreenletExit
         if blocking and not self.arrived:
-            kernel.wait_for(lambda: inbox, None if self.timeout_s < 0 else self.timeout_s)
+            deadline = math.inf if self.timeout_s < 0 else self.world.now + self.timeout_s
+            while not self.arrived and kernel.wait_for(self._has_input, deadline - self.world.now):
+                self._read()
+        else:
+            self._read()
+        return bool(self.arrived)
+
+    def _read(self) -> None:
+        inbox: deque[Envelope] = self.process.inbox
+        count = len(self.arrived)
+        links = self._links
         while inbox:
             envelope = inbox.popleft()
-            self.arrived.append((envelope.sender, envelope.header, list(envelope.payloads)))
-        return bool(self.arrived)
+            message = envelope.sender, envelope.header, list(envelope.payloads)
+            if links is not None and node_of(envelope.sender) != self._node:
+                links.table.relayed.append(message)
+                links.table.sort_relayed()
+                continue
+            if envelope.sender == self._node:
+                self._read_links()  # The node's messages follow those that peers have written.
+            self.arrived.append(message)
+        self._read_links()
+        try:
+            if links is not None:
+                links.table.check()
+            self.world.order_oracle.received(self.own_id, list(self.arrived)[count:])
+        except AssertionError as error:
+            kernel.running.fail(error)
+
+    def _read_links(self) -> None:
+        while self._links is not None and (readable := self._links.readable):
+            readable[0].read()
 
     def close(self) -> None:
         self.closed = True

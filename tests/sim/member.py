@@ -13,11 +13,13 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tests.sim.bulk import SimTransferThread
+from tests.sim.direct_links import LinkNetwork
 from tests.sim.gcs import SimGcs, SimGcsPeer, SimGcsProcess, SimProber
 from tests.sim.links import SimDealers, SimRelaySender, SimRouter, TracedInbox, TracedLinks
 from tests.sim.losses import LossOracle
 from tests.sim.network import Network
 from tests.sim.node import CONTEXT, SimNode
+from tests.sim.order_oracle import OrderOracle
 from tests.sim.world import World
 from tests.wire import decode
 from zray.brokers.cluster import Cluster
@@ -48,7 +50,9 @@ class NodesWorld(World):
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         self.loss_oracle = LossOracle()
+        self.order_oracle = OrderOracle(self)
         self.network = Network(self)
+        self.direct_links = LinkNetwork(self)
         self.inboxes: dict[str, SimRouter] = {}
         self.bulks: dict[bytes, SimTransferThread] = {}
         self.gcs = SimGcs(self)
@@ -137,6 +141,7 @@ class SimCluster(Cluster):
         if identity in self.members:
             node.world.log(f"{node.name} loses {node.world.name(identity)}: {reason}")
             node.world.loss_oracle.lost(node.node_id, identity)
+            node.world.order_oracle.node_lost(node.node_id, identity)
         super().node_lost(identity, reason)
 
 
@@ -331,6 +336,12 @@ class SimMember(SimNode):
             "pins": self.store.pins,
             "paused senders": [process.process_id for process, _node in cluster.relays.paused],
             "processes that are behind": cluster.relays.backpressure.behind,
+            "direct links": [
+                end.peer
+                for ends in cluster.direct_links.by_process.values()
+                for end in ends
+                if any(self.world.processes[e].dead for e in (end.process.process_id, end.peer))
+            ],
         }
         left += [f"{name}: {self._format_table(table)}" for name, table in tables.items() if table]
         return [f"{self.name}: {each}" for each in left]

@@ -56,6 +56,7 @@ class Stream:
         self.is_paused = False
         """Whether the node has stopped polling the stream, for backpressure."""
         self.open = True
+        self.outbound = ()
         self.outbound_bytes = 0
         self.peer_pid = 0
         self.message_bytes_max = 0

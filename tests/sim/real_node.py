@@ -9,11 +9,12 @@ from functools import partial
 from typing import Any
 
 from tests.sim import kernel
+from tests.sim.direct_links import SimLinkPort
 from tests.sim.member import NodesWorld, SimMember
 from tests.sim.memory import SimClientLocks
 from tests.sim.real_process import RealWorker
 from zray.brokers import node_process
-from zray.brokers.io_ports import NodeIO
+from zray.brokers.io_ports import ClusterIO, NodeIO
 from zray.brokers.lineage.local_tables import LocalTables
 from zray.brokers.objects.spill import SpillStore
 from zray.brokers.objects.types import Pull
@@ -86,6 +87,12 @@ class RealNode(SimMember):
         if self._is_client:
             io.journal_store = None
         kernel.running.on_close.append(self._close_files)
+        return io
+
+    def _open_cluster_io(self, address: str) -> ClusterIO:
+        io = super()._open_cluster_io(address)
+        if not self._is_client and self.world.direct_links.mode != "off":
+            io.link_port = SimLinkPort(self, address)
         return io
 
     def _close_files(self) -> None:

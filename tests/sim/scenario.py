@@ -36,6 +36,7 @@ from typing import Any, TypeVar
 import pytest
 
 import zray
+from tests.knobs import shrunk
 from tests.sim import kernel
 from tests.sim.member import NodesWorld, log_into_trace
 from tests.sim.real_node import RealNode
@@ -67,8 +68,9 @@ class Cluster:
         notes: what the tasks and methods have passed to programs.note(), in order.
     """
 
-    def __init__(self, world: NodesWorld) -> None:
+    def __init__(self, world: NodesWorld, at_end: contextlib.ExitStack) -> None:
         self.world = world
+        self._at_end = at_end
         self.notes = world.notes
         self._kernel = kernel.running
         self._kernel.step = self._step
@@ -95,6 +97,11 @@ class Cluster:
 
     # -- nodes -----------------------------------------------------------------------------------
 
+    def use_links(self, mode: str) -> None:
+        """Select a mode of direct_links.py instead of the seed's, before the first node starts."""
+        assert not self._started
+        self.world.direct_links.mode = mode
+
     def start(
         self, cpus: float = 1, resources: Mapping[str, float] = {}, **leases: float
     ) -> RealNode:
@@ -103,6 +110,8 @@ class Cluster:
         Args:
             leases: for the head, other values of `lease_s` (2 s here) and `grace_s`.
         """
+        if not self._started and self.world.direct_links.mode not in ("off", "default"):
+            self._at_end.enter_context(shrunk({"net.link_table._OFTEN_CALLS": 1}))
         self.world.leases.update(leases)
         name = chr(ord("A") + len({each.address for each in self._started}))
         return self._start(name, {"CPU": cpus, **resources})
@@ -289,6 +298,11 @@ class Cluster:
         with self._kernel.outside():
             one.break_links(other.node_id)
 
+    def break_direct_links(self, fault: str) -> None:
+        """Apply a fault of direct_links.py to all direct links. No node may lose another."""
+        with self._kernel.outside():
+            self.world.direct_links.break_all(fault)
+
     def crash_at(self, point: str, passes: int = 0) -> None:
         """Kill whatever reaches a point of crash_points.py, after it has been passed so often."""
         self.world.crash_points.add(point, passes)
@@ -378,7 +392,7 @@ def run_scenario(script: Callable[[Cluster], object], world: NodesWorld) -> Exce
         stack.enter_context(log_into_trace(world))
         running = stack.enter_context(system(world))
         try:
-            cluster = Cluster(world)
+            cluster = Cluster(world, stack)
             script(cluster)
             cluster.settle()
         except (Exception, kernel.Abort, pytest.fail.Exception) as error:
@@ -398,6 +412,7 @@ def simulate_script(
         world = NodesWorld(seed)
         if failure := run_scenario(script, world):
             failure.add_note(transcript(world.lines(), str(failure)))
+            failure.add_note(f"direct links: {world.direct_links.mode}")
             failure.add_note(f"seed {seed}; reproduce with: {command}")
             if path := os.environ.get(TRACE_VARIABLE):
                 Path(path).write_text("\n".join(world.lines()))

@@ -38,7 +38,7 @@ import lmdb
 from cloudpickle import cloudpickle
 
 import zray
-from tests.sim import channels, journaled, kernel
+from tests.sim import channels, direct_links, journaled, kernel
 from tests.sim.gcs import SimProber
 from tests.sim.kernel import Kernel, Variable
 from tests.sim.memory import SimAvailableMemory, SimSpillThread
@@ -50,6 +50,7 @@ from zray.actors.telemetry import log_prefix, resource_usage
 from zray.actors.telemetry.slow_imports import SlowImports
 from zray.brokers.objects.spill_thread import SpillThread
 from zray.client import asyncio_futures, global_state, placement_groups, thread_futures
+from zray.client.direct_links import DirectLinks
 from zray.client.io_thread import IoThread
 from zray.host import malloc_tuning, stdlib_patches
 from zray.interrupts.locks import OwnedRLock, RepairingLock
@@ -57,6 +58,7 @@ from zray.journal import durable_directory, journal_reader, journal_store
 from zray.journal.journal import Journal
 from zray.net import poller, unix_stream
 from zray.net.direct_transport import DirectTransport
+from zray.net.output_pipes import has_unread_output
 from zray.net.rpc_stream import RpcStream
 from zray.net.tcp_probe import Prober
 from zray.net.wakeup_fd import WakeupFd
@@ -332,6 +334,7 @@ def _io_of_zray(world: World) -> list[tuple[Any, Any]]:
     return [
         (DirectTransport, channels.Transport),
         (RpcStream, channels.RpcStream),
+        (has_unread_output, bool),
         (WakeupFd, channels.Wakeup),
         (unix_stream, _changed(unix_stream, connect=channels.Channel)),
         (poller.is_readable, channels.is_readable),
@@ -486,6 +489,7 @@ def system(world: World) -> Iterator[Kernel]:
         replace_attribute(recorded_path, "record_initial", _nothing)
         replace_attribute(recorded_path, "_initial", None)
         replace_attribute(IoThread, "__bases__", (kernel.Thread,))
+        replace_attribute(DirectLinks, "_adopt", direct_links.adopt)
         replace_attribute(rng_state, "modules", {})  # Another test may have imported numpy.random.
         replace_attribute(journal_store, "_EXIT_WAIT_S", -1.0)  # A node cannot sleep here.
         replace_attribute(components, "Journal", journaled.open_journal)

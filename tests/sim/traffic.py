@@ -3,7 +3,8 @@
 With tiny limits, messages wait for a link's window, a node stops reading a sender whose link is
 full, and the callers of a slow actor are told to pause. Large arguments are pushed ahead of their
 tasks, and the replies to a fan-out are corked. Connections are reset, and nodes are partitioned or
-stalled for less than a lease. None of that may lose, repeat, reorder or change anything.
+stalled for less than a lease. Calls in lockstep take direct links. None of that may lose, repeat,
+reorder or change anything.
 """
 
 from __future__ import annotations
@@ -55,6 +56,14 @@ def send_traffic(name: str, seed: float, sinks: list[Any], places: list[dict[str
     def fan_out() -> list[tuple[Any, Any]]:
         return [call(at, 10, rng.uniform(0.01, 0.015)) for at in range(len(sinks))]
 
+    def lockstep() -> list[tuple[Any, Any]]:
+        at, sent = rng.randrange(len(sinks)), []
+        for _ in range(20):
+            sent.append(call(at, rng.choice((10, 10, 300, 8_000)), 0.0))
+            if rng.random() < 0.7:
+                zray.wait([sent[-1][0]])
+        return sent
+
     def large_values() -> list[tuple[Any, Any]]:
         task = mirror.options(**rng.choice(places))
         payloads = [rng.randbytes(rng.choice((70_000, 300_000, 1_200_000))) for _ in range(3)]
@@ -62,7 +71,7 @@ def send_traffic(name: str, seed: float, sinks: list[Any], places: list[dict[str
         return [(task.remote(each, nested), (each[::-1], nested)) for each in payloads]
 
     for _ in range(4):
-        kinds = rng.choices((burst, fan_out, large_values), k=2)
+        kinds = rng.choices((burst, fan_out, lockstep, large_values), k=2)
         sent = [each for kind in kinds for each in kind()]
         for at, (ref, expected) in enumerate(sent):
             is_right = zray.get(ref) == expected
