@@ -103,6 +103,7 @@ PURE = (
     *("zray.actors.actor_call", "zray.actors.methods.batches", "zray.actors.methods.mailbox"),
     "zray.actors.methods.load_shedding",
     *("zray.actors.recovery.commits", "zray.journal.cells"),
+    *("zray.net.link_table", "zray.net.resend_log", "zray.net.zmtp"),
     "zray.cli.doctor_checks",
     *("zray.autoscaler.backlog", "zray.autoscaler.packing", "zray.autoscaler.policy"),
     *("zray.gateway.calls", "zray.gateway.clients", "zray.gateway.exports", "zray.gateway.values"),

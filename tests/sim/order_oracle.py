@@ -27,10 +27,12 @@ class OrderOracle:
     def __init__(self, world: NodesWorld) -> None:
         self._world = world
         self._in_flight: dict[tuple[bytes, bytes], deque[bytes]] = defaultdict(deque)
-        self._lost: set[frozenset[bytes]] = set()
+        self._parted: set[frozenset[bytes]] = set()
+        self.lost = 0
+        """The messages in the allowed gaps."""
 
     def node_lost(self, one: bytes, other: bytes) -> None:
-        self._lost.add(frozenset((one, other)))
+        self._parted.add(frozenset((one, other)))
 
     def sent(self, sender: bytes, receiver: bytes, header: bytes) -> None:
         if header[1] in _KINDS:
@@ -41,11 +43,17 @@ class OrderOracle:
             if header[1] in _KINDS and (sender, receiver) in self._in_flight:
                 self._check(sender, receiver, header)
 
+    def undelivered(self) -> int:
+        """Return the number of messages that live processes have yet to get."""
+        processes = self._world.processes
+        return sum(len(e) for (_, to), e in self._in_flight.items() if not processes[to].dead)
+
     def _check(self, sender: bytes, receiver: bytes, header: bytes) -> None:
         queue = self._in_flight[sender, receiver]
-        if frozenset((node_of(sender), node_of(receiver))) in self._lost and header in queue:
+        if frozenset((node_of(sender), node_of(receiver))) in self._parted and header in queue:
             while queue[0] != header:
                 queue.popleft()
+                self.lost += 1
         if queue and queue[0] == header:
             queue.popleft()
             return

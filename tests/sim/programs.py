@@ -6,6 +6,7 @@ The code of a scenario must call these functions instead of those of `time`, `os
 from __future__ import annotations
 
 import random
+from collections import Counter
 from typing import Any
 
 import zray
@@ -44,6 +45,10 @@ def getpid() -> int:
 def note(what: Any) -> None:
     """Append to Cluster.notes, which stands for a file that all processes can reach."""
     kernel.running.world.notes.append(what)
+
+
+def coverage() -> Counter[str]:
+    return kernel.running.world.coverage
 
 
 def is_noted(what: Any) -> bool:

@@ -77,6 +77,7 @@ class Cluster:
         self._started: list[RealNode] = []
         self._remote_numbers = itertools.count(1)
         self._cuts: list[tuple[bytes, bytes]] = []
+        self._countdown: Iterator[None] = iter(())
         self._own_process = RealProcess("test")
         world.restart_node = self._restart_later
         self._kernel.run_test_in(self._own_process)
@@ -307,6 +308,17 @@ class Cluster:
         """Kill whatever reaches a point of crash_points.py, after it has been passed so often."""
         self.world.crash_points.add(point, passes)
 
+    def at_event(self, number: int, fault: Callable[[], object], *, after_note: object) -> None:
+        """Call a function between two events. The count starts after something has been noted."""
+
+        def count() -> Iterator[None]:
+            while after_note not in self.notes:
+                yield
+            yield from itertools.repeat(None, number)
+            fault()
+
+        self._countdown = count()
+
     @property
     def has_crashed(self) -> bool:
         """Whether all points of crash_at() have been reached."""
@@ -339,6 +351,7 @@ class Cluster:
             raise AssertionError(
                 f"the test still waits at {world.now:.1f} s, after {world.events} events:\n{states}"
             )
+        next(self._countdown, None)
         world.step()
 
     def settle(self) -> None:
