@@ -174,7 +174,7 @@ class Side:
 
     def call_node(self) -> None:
         """Send an RPC that the node must handle before any later message arrives."""
-        packed = encode(messages.AddRef([]))
+        packed = encode(messages.AddRef([], certain=False))
         self.table.before_rpcs([packed])
         self.stream.append(packed)
         self._barriers.append(len(self.sent))

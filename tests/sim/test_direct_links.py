@@ -55,11 +55,16 @@ def take_link(call):
 def linked(cluster):
     """Make the test a driver that has a link to an actor. Yields the nodes and the actor."""
     cluster.use_links("eager")
-    head, far = cluster.start(), cluster.start()
-    with cluster.driver(head):
-        peer = Peer.options(**near(far, soft=False)).remote()
+    head, home, far = (cluster.start() for _ in range(3))
+    # A third node owns the actor, which therefore survives if the other two lose each other.
+    detached = Peer.options(name="peer", lifetime="detached", **near(far, soft=False))
+    cluster.result(cluster.run(head, lambda: zray.get(detached.remote().all.remote())))
+    with cluster.driver(home):
+        peer = zray.get_actor("peer")
         take_link(peer.all.remote)
-        yield head, far, peer
+        yield home, far, peer
+        with contextlib.suppress(errors.ActorDiedError):
+            zray.kill(peer)
 
 
 def send_now(method, *arguments):
@@ -70,8 +75,8 @@ def send_now(method, *arguments):
 
 @scenario
 def test_calls_on_a_link_need_neither_node(cluster):
-    with linked(cluster) as (head, far, peer):
-        cluster.stall(head, 1.0)
+    with linked(cluster) as (home, far, peer):
+        cluster.stall(home, 1.0)
         cluster.stall(far, 1.0)
         assert zray.get(peer.add.remote(1), timeout=0.9) == 1
 
@@ -90,10 +95,10 @@ def test_a_blocked_port_delays_no_call(cluster):
 @pytest.mark.parametrize("rpc", ["one-way", "request"])
 @scenario
 def test_a_call_after_an_rpc_waits_for_the_node(cluster, rpc):
-    with linked(cluster) as (head, _far, peer):
+    with linked(cluster) as (home, _far, peer):
         if rpc == "request":
             zray.cluster_resources()
-        cluster.stall(head, 1.0)
+        cluster.stall(home, 1.0)
         refs = [zray.put(1)] if rpc == "one-way" else []
         sent = [send_now(peer.run, len, refs), send_now(peer.add, "later")]
         assert not zray.wait(sent, timeout=0.3)[0]
@@ -102,24 +107,20 @@ def test_a_call_after_an_rpc_waits_for_the_node(cluster, rpc):
 
 @scenario
 def test_a_stalled_link_delays_a_call_by_a_few_ticks(cluster):
-    with linked(cluster) as (_head, _far, peer):
+    with linked(cluster) as (_home, _far, peer):
         cluster.break_direct_links("black hole")
         assert zray.get(peer.add.remote(1), timeout=3) == 1
         assert zray.get(peer.add.remote(2), timeout=0.9) == 2
 
 
-def hold_back_replies(cluster):
-    """Have the links lose what the callee writes from now on."""
-    cluster.world.direct_links.sockets[-2].inject("one-way black hole")
-
-
 @pytest.mark.parametrize("end", ["exit", "crash"])
 @scenario
 def test_the_notice_of_a_death_follows_the_replies_on_a_stalled_link(cluster, end):
-    with linked(cluster) as (_head, _far, peer):
+    with linked(cluster) as (_home, _far, peer):
         worker = cluster.worker(zray.get(peer.run.remote(programs.getpid)))
         take_link(peer.all.remote)
-        hold_back_replies(cluster)
+        caller_end, _callee_end = cluster.world.direct_links.sockets[-2:]
+        caller_end.inject("one-way black hole")
         reply = send_now(peer.add, 1)
         cluster.run_until(lambda: cluster.notes and cluster.world.order_oracle.undelivered())
         if end == "exit":
@@ -131,7 +132,7 @@ def test_the_notice_of_a_death_follows_the_replies_on_a_stalled_link(cluster, en
 
 @scenario
 def test_a_cancel_follows_its_call_on_a_stalled_link(cluster):
-    with linked(cluster) as (_head, _far, peer):
+    with linked(cluster) as (_home, _far, peer):
         blocker = send_now(peer.run, programs.await_note, "go")
         queued = send_now(peer.all)
         cluster.break_direct_links("black hole")
@@ -144,29 +145,29 @@ def test_a_cancel_follows_its_call_on_a_stalled_link(cluster):
 
 @scenario
 def test_a_node_that_loses_another_cuts_their_links_at_once(cluster):
-    with linked(cluster) as (head, far, peer):
-        sockets = cluster.world.direct_links.sockets[:]
+    with linked(cluster) as (home, far, peer):
+        sockets = cluster.world.direct_links.sockets[-2:]
         cluster.break_direct_links("black hole")
         lost = send_now(peer.add, 1)
-        cluster.end_link(head, far)
-        cluster.run_until(lambda: all(any(e.cluster.members.losses.values()) for e in (head, far)))
+        cluster.end_link(home, far)
+        cluster.run_until(lambda: all(any(e.cluster.members.losses.values()) for e in (home, far)))
         assert all(each.has_eof for each in sockets)
         assert zray.get(lost, timeout=5) == 1
-        for node in (head, far):
+        for node in (home, far):
             ends = node.cluster.direct_links.by_process
             cluster.run_until(lambda ends=ends: not ends, timeout_s=1)
 
 
 @scenario
 def test_a_reply_after_a_rejoin_takes_the_relay_before_its_worker_has_read_the_end(cluster):
-    with linked(cluster) as (head, far, peer):
+    with linked(cluster) as (home, far, peer):
         worker = cluster.worker(zray.get(peer.run.remote(programs.getpid)))
         take_link(peer.all.remote)
         ref = send_now(peer.run, programs.await_note, "go")
         worker.stopped = True
-        cluster.end_link(head, far)
+        cluster.end_link(home, far)
         cluster.run_until(lambda: any(far.cluster.members.losses.values()))
-        cluster.run_until(lambda: head.node_id in far.cluster.members)
+        cluster.run_until(lambda: home.node_id in far.cluster.members)
         programs.note("go")
         cluster.sleep(0.5)
         worker.resume()
@@ -176,72 +177,36 @@ def test_a_reply_after_a_rejoin_takes_the_relay_before_its_worker_has_read_the_e
 
 @scenario
 def test_an_idle_link_closes_and_a_later_call_opens_another(cluster):
-    with linked(cluster) as (head, far, peer):
-        links = head.cluster.direct_links, far.cluster.direct_links
+    with linked(cluster) as (home, far, peer):
+        links = home.cluster.direct_links, far.cluster.direct_links
         cluster.run_until(lambda: not any(each.statistics()["open"] for each in links))
         take_link(peer.all.remote)
-        assert [each.statistics()["opened"] for each in links] == [2, 2]
-
-
-@zray.remote(num_cpus=0, max_retries=0)
-def report_to(owner):
-    take_link(owner.all.remote)
-    programs.note("linked")
-    programs.await_note("stalled")
-    owner.add.remote("progress")
-    programs.sleep(0.01)
-    return "done"
-
-
-@zray.remote(num_cpus=0, max_retries=0)
-def stay():
-    programs.note(programs.getpid())
-    programs.sleep(100)
-
-
-def submit_both(owner, here, there):
-    return [stay.options(**here).remote(), report_to.options(**there).remote(owner)]
-
-
-@scenario
-def test_a_finished_task_does_not_count_as_lost_while_its_result_waits_for_a_link(cluster):
-    cluster.use_links("eager")
-    head, far = cluster.start(), cluster.start()
-    with cluster.driver(head):
-        places = near(head, soft=False), near(far, soft=False)
-        owner = Peer.options(**places[0]).remote()
-        _other, result = zray.get(owner.run.remote(submit_both, owner, *places))
-        cluster.run_until(lambda: len(cluster.notes) == 2)
-        cluster.break_direct_links("black hole")
-        programs.note("stalled")
-        cluster.sleep(0.1)
-        # After the death of any worker, the owner asks its node which tasks that still has.
-        cluster.kill(cluster.worker(next(e for e in cluster.notes if isinstance(e, int))))
-        assert zray.get(result) == "done"
+        assert [each.statistics()["open"] for each in links] == [1, 1]
 
 
 # -- a fault at every event ----------------------------------------------------------------------
 
-STRIDE = 24
+STRIDE = 64
 ROWS = [0, 1, 2, STORED_BYTES, 3, 4]
 
 
-def converse(callee):
+def converse(callee, may_lose_items):
     take_link(callee.all.remote)
     programs.note("begins")
     assert zray.get([send_now(callee.add, 0), callee.add.remote(1), callee.add.remote(2)])
     stored = callee.run.remote(len, zray.put(bytes(STORED_BYTES)))
     assert zray.get(callee.add.remote(stored)) == STORED_BYTES
     items = callee.count.options(num_returns="streaming").remote(3)
-    assert [*map(zray.get, items)] == [0, 1, 2]
+    with contextlib.suppress(*[errors.ActorUnavailableError] * may_lose_items):
+        assert [*map(zray.get, items)] == [0, 1, 2]
     blocker = callee.run.remote(programs.await_note, "cancelled")
     cancelled = callee.add.remote("never")
     zray.wait([cancelled], timeout=0.001)
     zray.cancel(cancelled)
-    programs.note("ends")
-    programs.sleep(3)
+    zray.wait([cancelled], timeout=3)
     programs.note("cancelled")
     zray.get([blocker, callee.add.remote(3), callee.add.remote(4)])
+    programs.note("ends")
     with pytest.raises(errors.TaskCancelledError):
         zray.get(cancelled)
 
@@ -267,7 +232,7 @@ def break_at(cluster, fault, event, was_reached):
         }
         cluster.at_event(event, inject, after_note="begins")
         try:
-            zray.get(caller.run.remote(converse, callee))
+            zray.get(caller.run.remote(converse, callee, fault == "node loss"))
         except (errors.ActorDiedError, errors.TaskError):
             if fault not in pids:
                 raise

@@ -22,18 +22,18 @@ def path_of(side, *arguments, **options):
 
 
 def test_a_caller_asks_for_a_link_once_if_it_calls_often(monkeypatch):
-    monkeypatch.setattr(version, "in_use", lambda: messages.OpenLink.since)
+    monkeypatch.setattr(version, "_cluster_version", messages.OpenLink.since)
     one = Pair().one
     for _ in range(100):
         one.now += 0.2
         one.send(kind=messages.Call)
-    for _ in range(100):
+    for _ in range(500):
         one.send(kind=messages.Replies)
     one.read_stream()
     assert one.requests == 0
     for expected in (1, 2):
         one.now += 10
-        for _ in range(100):
+        for _ in range(500):
             one.send(kind=messages.Call)
         one.read_stream()
         assert one.requests == expected
