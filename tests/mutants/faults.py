@@ -7,6 +7,7 @@ from tests.mutants.backlog import BACKLOG
 from tests.mutants.blocking import BLOCKING
 from tests.mutants.callers import CALLERS
 from tests.mutants.commits import COMMITS
+from tests.mutants.direct_links import DIRECT_LINKS
 from tests.mutants.driver_links import DRIVER_LINKS
 from tests.mutants.durable import DURABLE
 from tests.mutants.failover import HOMES
@@ -280,6 +281,7 @@ FAULTS = (
         _LOG + "test_overwritten_entries_and_the_last_vote_are_recovered",
     ),
     *RECOVERY,
+    *DIRECT_LINKS,
     *DRIVER_LINKS,
     *DURABLE,
     *HOMES,

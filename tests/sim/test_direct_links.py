@@ -243,7 +243,9 @@ def break_at(cluster, fault, event, was_reached):
         programs.note("cancelled")
 
 
-@pytest.mark.parametrize("fault", ["reset", "black hole", "kill caller", "kill callee", "node loss"])
+@pytest.mark.parametrize(
+    "fault", ["reset", "black hole", "kill caller", "kill callee", "node loss"]
+)
 @pytest.mark.parametrize("first", sweep(range(STRIDE), in_ci=1))
 def test_a_fault_at_any_event_of_a_conversation_loses_and_repeats_nothing(request, fault, first):
     seed = request.config.getoption("--seed") or 0

@@ -4,6 +4,8 @@ import pytest
 
 import zray
 from tests.sim import programs
+from tests.sim.direct_links import FAULTS
+from tests.sim.member import NodesWorld
 from tests.sim.scenario import scenario
 from tests.sim.tiny_limits import limits_of
 from tests.sim.traffic import Sink, simulate_traffic
@@ -29,6 +31,15 @@ MECHANISMS = (
 def test_the_seeds_with_tiny_links_reach_each_of_their_mechanisms():
     missing = set(MECHANISMS)
     for seed in (each for each in range(10 * SEEDS) if limits_of(each).keys() >= LINK_LIMITS):
+        missing -= set(+simulate_traffic(seed).coverage)
+        if not missing:
+            break
+    assert not missing
+
+
+def test_the_seeds_send_messages_over_direct_links_and_break_them_in_each_way():
+    missing = {f"direct link: {each}" for each in ("message", *FAULTS)}
+    for seed in (each for each in range(SEEDS) if NodesWorld(each).direct_links.mode == "cut"):
         missing -= set(+simulate_traffic(seed).coverage)
         if not missing:
             break

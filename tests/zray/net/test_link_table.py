@@ -220,6 +220,23 @@ def test_a_payload_cannot_pass_for_a_record_of_the_log():
     assert [each.data for each in LogReader(memory, seed=0).take_unacknowledged()] == [b"forged"]
 
 
+def test_the_node_resends_nothing_beyond_a_message_that_was_logged_during_a_scan():
+    class Memory(bytearray):
+        def __getitem__(self, key):
+            if writer.header.last == 1:  # The node has scanned the first half, which was empty.
+                writer.append(2, b"second", bool)
+                writer.header.acked = 1
+                writer.append(3, b"third", bool)
+            return super().__getitem__(key)
+
+    memory = Memory(1000)
+    reader = LogReader(memory, seed=1)
+    writer = LogWriter(memory)
+    writer.append(1, b"first", bool)
+    taken = reader.take_unacknowledged() + reader.take_unacknowledged()
+    assert [each.data for each in taken] == [b"second", b"third"]
+
+
 def send_on_link(pair, line):
     return pair.one.send(line=line)
 
