@@ -65,7 +65,7 @@ DIRECT_LINKS = (
         "brokers/peers/relay.py",
         "self.resend_from_links(process)",
         "pass",
-        _SCENARIOS + "cancel_follows",
+        _SCENARIOS + "resend_its_call",
     ),
     Fault(
         "direct links: the node resends nothing at a stall",
@@ -102,7 +102,7 @@ DIRECT_LINKS = (
         _TABLE,
         "elif number == link.delivered + 1:",
         "elif True:",
-        "tests/property/test_link_table_machine.py",
+        _UNIT + "first_message",
     ),
     Fault(
         "direct links: the node sends no end marker",

@@ -52,11 +52,15 @@ def take_link(call):
 
 
 @contextlib.contextmanager
-def linked(cluster):
-    """Make the test a driver that has a link to an actor. Yields the nodes and the actor."""
+def linked(cluster, *, has_third_owner=False):
+    """Make the test a driver that has a link to an actor. Yields their nodes and the actor.
+
+    Args:
+        has_third_owner: a third node owns the actor, so that it survives if the two part.
+    """
     cluster.use_links("eager")
-    head, home, far = (cluster.start() for _ in range(3))
-    # A third node owns the actor, which therefore survives if the other two lose each other.
+    head, far = cluster.start(), cluster.start()
+    home = cluster.start() if has_third_owner else head
     detached = Peer.options(name="peer", lifetime="detached", **near(far, soft=False))
     cluster.result(cluster.run(head, lambda: zray.get(detached.remote().all.remote())))
     with cluster.driver(home):
@@ -113,40 +117,37 @@ def test_a_stalled_link_delays_a_call_by_a_few_ticks(cluster):
         assert zray.get(peer.add.remote(2), timeout=0.9) == 2
 
 
-@pytest.mark.parametrize("end", ["exit", "crash"])
+@pytest.mark.parametrize("end", ["kill", "crash"])
 @scenario
 def test_the_notice_of_a_death_follows_the_replies_on_a_stalled_link(cluster, end):
     with linked(cluster) as (_home, _far, peer):
         worker = cluster.worker(zray.get(peer.run.remote(programs.getpid)))
         take_link(peer.all.remote)
-        caller_end, _callee_end = cluster.world.direct_links.sockets[-2:]
-        caller_end.inject("one-way black hole")
-        reply = send_now(peer.add, 1)
-        cluster.run_until(lambda: cluster.notes and cluster.world.order_oracle.undelivered())
-        if end == "exit":
-            peer.run.remote(zray.actor.exit_actor)
+        reply = send_now(peer.run, programs.await_note, "go")
+        cluster.break_direct_links("black hole")
+        programs.note("go")
+        cluster.run_until(cluster.world.order_oracle.undelivered)
+        if end == "kill":
+            zray.kill(peer)
         else:
             cluster.kill(worker)
-        assert zray.get(reply) == 1
+        assert zray.get(reply) is None
 
 
 @scenario
-def test_a_cancel_follows_its_call_on_a_stalled_link(cluster):
+def test_a_cancel_has_the_node_resend_its_call_at_once(cluster):
     with linked(cluster) as (_home, _far, peer):
-        blocker = send_now(peer.run, programs.await_note, "go")
-        queued = send_now(peer.all)
         cluster.break_direct_links("black hole")
-        ref = send_now(peer.add, "cancelled")
+        ref = send_now(peer.add, "sent")
         zray.cancel(ref)
-        cluster.sleep(2)
-        programs.note("go")
-        assert zray.get([blocker, queued, peer.all.remote()]) == [None, [], []]
+        # The node would notice the stall only after a whole tick.
+        cluster.run_until(lambda: cluster.notes, timeout_s=0.3)
 
 
 @scenario
 def test_a_node_that_loses_another_cuts_their_links_at_once(cluster):
-    with linked(cluster) as (home, far, peer):
-        sockets = cluster.world.direct_links.sockets[-2:]
+    with linked(cluster, has_third_owner=True) as (home, far, peer):
+        sockets = cluster.world.direct_links.sockets[:]
         cluster.break_direct_links("black hole")
         lost = send_now(peer.add, 1)
         cluster.end_link(home, far)
@@ -160,7 +161,7 @@ def test_a_node_that_loses_another_cuts_their_links_at_once(cluster):
 
 @scenario
 def test_a_reply_after_a_rejoin_takes_the_relay_before_its_worker_has_read_the_end(cluster):
-    with linked(cluster) as (home, far, peer):
+    with linked(cluster, has_third_owner=True) as (home, far, peer):
         worker = cluster.worker(zray.get(peer.run.remote(programs.getpid)))
         take_link(peer.all.remote)
         ref = send_now(peer.run, programs.await_note, "go")
@@ -179,7 +180,8 @@ def test_a_reply_after_a_rejoin_takes_the_relay_before_its_worker_has_read_the_e
 def test_an_idle_link_closes_and_a_later_call_opens_another(cluster):
     with linked(cluster) as (home, far, peer):
         links = home.cluster.direct_links, far.cluster.direct_links
-        cluster.run_until(lambda: not any(each.statistics()["open"] for each in links))
+        cluster.run_until(lambda: not links[1].by_process)
+        assert not links[0].statistics()["open"]
         take_link(peer.all.remote)
         assert [each.statistics()["open"] for each in links] == [1, 1]
 

@@ -221,16 +221,20 @@ def test_a_payload_cannot_pass_for_a_record_of_the_log():
 
 
 def test_the_node_resends_nothing_beyond_a_message_that_was_logged_during_a_scan():
-    class Memory(bytearray):
-        def __getitem__(self, key):
-            if writer.header.last == 1:  # The node has scanned the first half, which was empty.
+    class Reader(LogReader):
+        reads = 0
+
+        @property
+        def settled(self):
+            self.reads += 1
+            if self.reads == 2:  # The node has scanned one half, and the process writes to both.
                 writer.append(2, b"second", bool)
                 writer.header.acked = 1
                 writer.append(3, b"third", bool)
-            return super().__getitem__(key)
+            return super().settled
 
-    memory = Memory(1000)
-    reader = LogReader(memory, seed=1)
+    memory = bytearray(1000)
+    reader = Reader(memory, seed=1)
     writer = LogWriter(memory)
     writer.append(1, b"first", bool)
     taken = reader.take_unacknowledged() + reader.take_unacknowledged()
