@@ -117,18 +117,25 @@ def test_a_stalled_link_delays_a_call_by_a_few_ticks(cluster):
         assert zray.get(peer.add.remote(2), timeout=0.9) == 2
 
 
-@pytest.mark.parametrize("end", ["kill", "crash"])
+def leave_after(note):
+    programs.await_note(note)
+    zray.actor.exit_actor()
+
+
+@pytest.mark.parametrize("end", ["exit", "crash"])
 @scenario
 def test_the_notice_of_a_death_follows_the_replies_on_a_stalled_link(cluster, end):
     with linked(cluster) as (_home, _far, peer):
         worker = cluster.worker(zray.get(peer.run.remote(programs.getpid)))
         take_link(peer.all.remote)
         reply = send_now(peer.run, programs.await_note, "go")
+        if end == "exit":
+            send_now(peer.run, leave_after, "exit")
         cluster.break_direct_links("black hole")
         programs.note("go")
         cluster.run_until(cluster.world.order_oracle.undelivered)
-        if end == "kill":
-            zray.kill(peer)
+        if end == "exit":
+            programs.note("exit")
         else:
             cluster.kill(worker)
         assert zray.get(reply) is None
@@ -136,12 +143,13 @@ def test_the_notice_of_a_death_follows_the_replies_on_a_stalled_link(cluster, en
 
 @scenario
 def test_a_cancel_has_the_node_resend_its_call_at_once(cluster):
-    with linked(cluster) as (_home, _far, peer):
+    with linked(cluster) as (home, _far, peer):
         cluster.break_direct_links("black hole")
         ref = send_now(peer.add, "sent")
+        before = home.cluster.direct_links.resent
         zray.cancel(ref)
         # The node would notice the stall only after a whole tick.
-        cluster.run_until(lambda: cluster.notes, timeout_s=0.3)
+        cluster.run_until(lambda: home.cluster.direct_links.resent > before, timeout_s=0.2)
 
 
 @scenario
