@@ -177,6 +177,7 @@ class Cluster:
         self.direct_links: DirectLinks = DirectLinks(
             *(local, node.processes, node.sender, node.workers, self.relays, io.link_port),
             random_bytes=node.random_bytes,
+            lacks_descriptors=self._lacks_descriptors,
         )
         self.rejections: Rejections = Rejections(
             local, self.inbox, self.relays, lambda: node.version.current, self.node_lost
@@ -553,6 +554,10 @@ class Cluster:
             return True
         self.rejections.no_room_at = self.node.loop.now
         return False
+
+    def _lacks_descriptors(self) -> bool:
+        no_room_at = max(self.node.no_room_at, self.rejections.no_room_at)
+        return self.node.loop.now < no_room_at + 2 * SWEEP_S
 
     def send_hello(self, peer: bytes, answers: str = "") -> None:
         """Send LINK_HELLO on a link."""

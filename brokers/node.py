@@ -40,6 +40,7 @@ that started the node dies, the node stops.
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
 import time
@@ -174,6 +175,8 @@ class Node:
         """The forks that have failed. The next sweep retries them."""
         self._fork_error: OSError | None = None
         self._fork_warned_at = float("-inf")
+        self.no_room_at = float("-inf")
+        """When a fork has last failed for lack of descriptors."""
         self._malformed = 0
         self.deferred_calls = DeferredRpcs(lambda process, packed: self.handle_rpc(process, packed))
         self.releases: list[tuple[bytes, list[Any], list[bytes]]] = []
@@ -751,6 +754,8 @@ class Node:
             _log.warning(f"a worker can't be started now: {error}")
         self._deferred_forks.append(command)
         self._fork_error = error
+        if error.errno == errno.EMFILE:
+            self.no_room_at = self.loop.now
 
     @property
     def fork_error(self) -> OSError | None:

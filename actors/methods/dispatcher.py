@@ -452,6 +452,7 @@ class Dispatcher:
                 self.calls.reply_cancelled(call)
                 context.runtime.sender.flush()
             elif execution is not None and recursive and call.is_cancelled:
+                execution.recursive_cancels += 1
                 children = execution.children_to_cancel
                 if instance.recovery is None:
                     current_task.cancel_children(context.runtime, children, is_implicit)

@@ -14,6 +14,7 @@ A link with a label is a plain connection for a library, and has neither a log n
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -51,7 +52,8 @@ _IDLE_S = knobs.tunes(10.0, tiny=0.4)
 """A direct link closes after it has carried only a few messages in this time."""
 _IDLE_MESSAGES = 16
 _BLOCKED_S = knobs.tunes(30.0)
-"""The time for which a node does not dial a port for direct links again after a failure."""
+"""The time for which a node does not dial a direct port again after a failure, and opens no direct
+link after it has lacked descriptors."""
 
 
 @dataclass(eq=False)
@@ -85,12 +87,15 @@ class DirectLinks:
     port: LinkPort | None
     """None if this node takes part in no links."""
     random_bytes: Callable[[int], bytes]
+    lacks_descriptors: Callable[[], bool]
+    """Returns whether a worker or a peer has to wait for a descriptor of this node."""
 
     def __post_init__(self) -> None:
         self._loop = self._local.loop
         self._members = self._local.members
         self.by_process: dict[ProcessId, list[_End]] = {}
         self._open_count = 0
+        self._paused_until = -math.inf
         self._identity: TlsIdentity | None = None
         self._identity_error = ""
         self._identity_made: Condition | None = None
@@ -113,8 +118,8 @@ class DirectLinks:
 
     async def _dial(self, process: Process, rpc: messages.OpenLink) -> None:
         node = node_of(rpc.peer)
-        failed_at, _error = self._blocked.get(node, (-_BLOCKED_S, ""))
-        is_blocked = node in self._blocked and self._loop.now < failed_at + _BLOCKED_S
+        failed_at, _error = self._blocked.get(node, (-math.inf, ""))
+        is_blocked = self._loop.now < failed_at + _BLOCKED_S
         end = None if is_blocked else self._reserve(process, rpc.peer, rpc.label)
         if end is None:
             self._sender.notify(process.process_id, messages.LinkClosed(b"", rpc.label))
@@ -178,6 +183,7 @@ class DirectLinks:
         """Count a new link, or return None if the process may not have it."""
         member = self._members.get(node_of(peer))
         ends = self.by_process.get(process.process_id, [])
+        allowed = process.details.get("links", 0)
         if (
             self.port is None
             or member is None
@@ -185,7 +191,8 @@ class DirectLinks:
             or process.rpc_stream is None
             or version.in_use() < messages.OpenLink.since
             or self._open_count >= _NODE_LINKS_MAX
-            or sum(each.is_open for each in ends) >= _PROCESS_LINKS_MAX
+            or sum(each.is_open for each in ends) >= min(_PROCESS_LINKS_MAX, allowed)
+            or self._loop.now < self._paused_until
             or not self.port.has_room()
         ):
             return None
@@ -284,6 +291,8 @@ class DirectLinks:
         if self.port is None:
             return
         self.port.tick()
+        if must_yield := self.lacks_descriptors():
+            self._paused_until = self._loop.now + _BLOCKED_S
         for end in [each for ends in self.by_process.values() for each in ends]:
             if (log := end.log) is None:
                 continue
@@ -292,9 +301,9 @@ class DirectLinks:
                 self._resend(end, log)
             end.acked_at_tick = header.acked
             end.last_at_tick = header.last
-            if self._loop.now >= end.counted_since + _IDLE_S:
+            if must_yield or self._loop.now >= end.counted_since + _IDLE_S:
                 count = header.last + header.received
-                if count < end.counted_messages + _IDLE_MESSAGES:
+                if must_yield or count < end.counted_messages + _IDLE_MESSAGES:
                     self._sender.notify(end.process.process_id, messages.LinkClosed(end.id, b""))
                 end.counted_since = self._loop.now
                 end.counted_messages = count

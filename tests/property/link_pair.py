@@ -86,6 +86,9 @@ class Wire:
             table.deliver_early(self.link)
         return was_interrupted
 
+    def reserve(self, _nbytes: int) -> bool:
+        return True
+
     def drain(self) -> None:
         if self.input and not self.is_closed:
             data = bytes(self.input)

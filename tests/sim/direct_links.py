@@ -234,6 +234,9 @@ class SimWire:
         self._is_server = is_server
         self._is_closed = False
 
+    def reserve(self, _nbytes: int) -> bool:
+        return True
+
     def write(self, data: bytes) -> None:
         if not self._is_closed:
             self.socket.send(data)

@@ -25,6 +25,7 @@ from zray.interrupts.reentrancy import REENTRANT, is_within_another_call
 from zray.net import unix_stream
 from zray.net.direct_transport import DirectTransport
 from zray.net.endpoints import ipc_endpoint
+from zray.net.fds import links_allowed
 from zray.net.retry import retry_on_resource_error
 from zray.net.rpc_stream import RpcStream
 from zray.net.wakeup_fd import WakeupFd
@@ -96,9 +97,8 @@ class Connection:
         connect = partial(unix_stream.connect, os.path.join(self.directory, "node.sock"))
         self.control = retry_on_resource_error(connect, self.retry_s)
         opened.callback(self.control.close)
-        self.welcome = self._handshake(
-            {"endpoint": endpoint, "release": version.own_release(), **details}
-        )
+        own = {"endpoint": endpoint, "release": version.own_release(), "links": links_allowed()}
+        self.welcome = self._handshake(own | details)
         self.node: bytes = self.welcome["node"]
         self.transport.authorize(self.welcome["secret"], self.node)
         # A driver may run in another cgroup than its node.

@@ -16,10 +16,9 @@ from zray.protocol import messages
 from zray.protocol.limits import LINKS_RESERVE
 
 if TYPE_CHECKING:
-    import ssl
-
     from zray.client.connection import Connection
     from zray.client.sender import Sender
+    from zray.net.tls import PinnedContext
 
 
 class Endpoint(NamedTuple):
@@ -27,7 +26,7 @@ class Endpoint(NamedTuple):
 
     link: bytes
     socket: socket.SocketType
-    context: ssl.SSLContext
+    context: PinnedContext
     is_server: bool
 
 
@@ -48,7 +47,7 @@ class DirectLinks:
         expecting = self.expected.pop(message.label, None)
         endpoint = None
         # Any failure leaves the pair on the relay. The lack of descriptors is the likely one.
-        with contextlib.suppress(OSError, ImportError):
+        with contextlib.suppress(OSError, ImportError, ValueError):
             endpoint, log = self._adopt(message)
         if endpoint is not None and not message.label and log is not None:
             self._open(Link(message.link, message.peer, log), endpoint)

@@ -135,7 +135,7 @@ class Execution:
         "origins",
         *("cancelled", "children", "submitter", "exit_request", "name", "number", "info"),
         *("children_to_cancel", "deadline", "started_at", "task", "thread", "values", "method"),
-        *("abandoned_at", "is_stop_due", "step", "__weakref__"),
+        *("abandoned_at", "is_stop_due", "recursive_cancels", "step", "__weakref__"),
     )
     children_to_cancel: list[int]
     """The children that had been submitted when the execution was cancelled."""
@@ -150,6 +150,8 @@ class Execution:
         """The Origins (actors/origins.py) of the latest run that has needed them."""
         self.cancelled = -1
         """The number of the cancelled task. Comparing it is cheaper than resetting a flag."""
+        self.recursive_cancels = 0
+        """Counts the cancellations of a method's children. A wait that has no child watches it."""
         self.exit_request: SystemExit | None = None
         """The exception that exits the actor, even if user code has caught it."""
         self.children: list[int] | None = None

@@ -1,8 +1,9 @@
 """File descriptor reserves, and the cleanup of descriptors after a fork.
 
 The kernel assigns the lowest free number, so the number of a new descriptor shows how full the
-table is. As it fills, a node first closes its lanes, then stops starting workers, then admitting
-peers, and then accepting processes, which leaves descriptors for reconnects, tables and files.
+table is. As it fills, a node first closes its lanes and direct links, then stops starting workers,
+then admitting peers, and then accepting processes, which leaves descriptors for reconnects, tables
+and files.
 """
 
 from __future__ import annotations
@@ -49,6 +50,12 @@ def is_scarce(descriptor: int, reserve: int) -> bool:
     if limit == resource.RLIM_INFINITY:
         return False
     return descriptor >= limit - reserve * min(limit, 1024) // 1024
+
+
+def links_allowed() -> int:
+    """Return the number of direct links that take an eighth of this process's descriptors."""
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return (1 << 20 if limit == resource.RLIM_INFINITY else limit) // 16
 
 
 def has_room_for_peer() -> bool:

@@ -6,9 +6,12 @@ TLS runs on memory buffers, so that a message costs one system call, and not one
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import select
 import socket
 import ssl
+import sys
+import termios
 from collections import deque
 from collections.abc import Callable
 
@@ -20,11 +23,17 @@ from .link_table import Link, LinkTable
 from .poller import READABLE, WRITABLE
 from .resend_log import log_bytes
 from .retry import is_transient
+from .send_buffer import SEND_BYTES
+from .tls import PinnedContext
 
 _READ_BYTES = knobs.tunes(256 * 1024, tiny=100)
 """The size of one read of a direct link."""
 _WRITE_BYTES = knobs.tunes(128 * 1024)
 """The size of one write to a direct link. The peer decrypts a part while the next is encrypted."""
+_SEND_BUFFER_BYTES = 400 * 1024
+"""The least send buffer. Linux grants that by default, but gives a new connection only 85 KiB."""
+_PACKET_BYTES = 1024
+"""The kernel's overhead for one write."""
 _RECORD_BYTES = 16 * 1024
 """The most plaintext in a TLS record, and thus in one read of the TLS library."""
 
@@ -55,7 +64,7 @@ class LinkSockets:
         self.scratch = memoryview(bytearray(_READ_BYTES))
 
     def open(
-        self, link: Link, sock: socket.SocketType, context: ssl.SSLContext, *, is_server: bool
+        self, link: Link, sock: socket.SocketType, context: PinnedContext, *, is_server: bool
     ) -> None:
         """Start the handshake on a connected socket. After an OSError, close the link."""
         link.wire = wire = TlsWire(self, link, sock, context, is_server=is_server)
@@ -63,6 +72,8 @@ class LinkSockets:
         with self.lock:
             self.by_fd[wire.descriptor] = wire
             self.epoll.register(wire.descriptor, READABLE)
+            if sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < _SEND_BUFFER_BYTES:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BYTES * 2)
             wire.shake_hands()
 
     def on_event(self, descriptor: int, event: int) -> None:
@@ -98,7 +109,7 @@ class TlsWire:
         sockets: LinkSockets,
         link: Link,
         sock: socket.SocketType,
-        context: ssl.SSLContext,
+        context: PinnedContext,
         *,
         is_server: bool,
     ) -> None:
@@ -110,10 +121,13 @@ class TlsWire:
         self._lock = sockets.lock
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
+        self._context = context
+        self._tls = context.context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
         self._is_secured = False
         self._unsent: deque[bytes | memoryview] = deque()
         self._can_write = True
+        self._room_bytes = 0
+        """A lower bound on the free space in the socket's send buffer."""
         self._is_in_message = False
         """An exception has cut a message short, and the peer would take any bytes for its rest."""
         self.is_reading = False
@@ -121,12 +135,24 @@ class TlsWire:
 
     def shake_hands(self) -> None:
         """Continue the handshake. The caller holds the lock."""
-        with contextlib.suppress(ssl.SSLWantReadError):
-            self._tls.do_handshake()
-            self._is_secured = True
+        self._is_secured = self._context.shake_hands(self._tls)
         self._send(self._outgoing.read())
         if self._is_secured and self._link is not None:
             self._sockets.table.on_secured(self._link)
+
+    def reserve(self, nbytes: int) -> bool:
+        nbytes += _PACKET_BYTES
+        if nbytes > self._room_bytes:
+            with self._lock:
+                if not self._can_write or self._unsent:
+                    return False
+                size = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
+                queued = fcntl.ioctl(self.descriptor, termios.TIOCOUTQ, bytes(4))
+            self._room_bytes = size * 7 // 8 - int.from_bytes(queued, sys.byteorder) * 9 // 8
+            if nbytes > self._room_bytes:
+                return False
+        self._room_bytes -= nbytes
+        return True
 
     def write(self, data: bytes) -> None:
         # If an exception loses or repeats some ciphertext, the peer's check of a record fails.

@@ -48,8 +48,9 @@ _ENVELOPE_OVERHEAD_BYTES = 128
 _FRAME_BYTES = 9
 _STAMP = struct.Struct("<QQ")
 """The first frame on a link: the message's number or 0, and the cumulative acknowledgement."""
-_TAG = struct.Struct(f"<{LINK_ID_BYTES}sQ")
-"""The last frame but one on the relay: the link, and the message's number or 0 for its end."""
+_TAG = struct.Struct(f"<{LINK_ID_BYTES}sQQ")
+"""The last frame but one on the relay: the link, the message's number or 0 for the link's end, and
+the cumulative acknowledgement."""
 
 _CALL = kind_of(messages.Call)
 _CANCEL = kind_of(messages.CancelRequest)
@@ -77,6 +78,12 @@ OnSent = Callable[[int], object]
 
 class Wire(Protocol):
     """The encrypted connection of a link. Its methods never block, and never raise OSError."""
+
+    def reserve(self, nbytes: int) -> bool:
+        """Return whether the kernel will take a message at once.
+
+        Its rest would otherwise wait for a thread of this process, which may hold the GIL for long.
+        """
 
     def write(self, data: bytes) -> None:
         """Send or buffer bytes. A closed connection discards them."""
@@ -115,6 +122,8 @@ class Link:
         """LinkTable.rpcs at the last message that took the relay."""
         self.output_reads = 0
         """Header.output_reads at that message."""
+        self.acked_on_link = 0
+        """The last acknowledgement that has come on the link, and has shown that it works."""
         # Receiving.
         self.delivered = 0
         self.early: dict[int, Message] = {}
@@ -240,19 +249,21 @@ class LinkTable:
         may_take_link = (
             kind in _ON_LINK
             and link.rpcs == self.rpcs
-            and header.resent <= header.acked  # Otherwise the link may be stalled.
+            and header.resent <= link.acked_on_link  # Otherwise the link may be stalled.
             and not self._has_unread_output()  # First, because the node may read in between.
             and link.output_reads == header.output_reads
         )
         if not (may_take_link and self._write(link, frames, on_sent)):
             link.rpcs = self.rpcs
             link.output_reads = header.output_reads & ~1
-            self._relay(peer, [*frames, _TAG.pack(link.id, link.number), NUMBERED], on_sent)
+            tag = _TAG.pack(link.id, link.number, link.delivered)
+            self._relay(peer, [*frames, tag, NUMBERED], on_sent)
         link.is_sending = False
         return True
 
     def _write(self, link: Link, frames: list[bytes], on_sent: OnSent) -> bool:
-        if sum(map(len, frames)) + _FRAME_BYTES * len(frames) > link.message_bytes_max:
+        nbytes = sum(map(len, frames)) + _FRAME_BYTES * len(frames)
+        if nbytes > link.message_bytes_max or not link.wire.reserve(nbytes):
             return False
         data = message_frames(_STAMP.pack(link.number, link.delivered), frames)
         if not link.log.append(link.number, data, on_sent):
@@ -287,8 +298,10 @@ class LinkTable:
             if len(frames[0]) != _STAMP.size:
                 raise RemoteProtocolError("a message without a number on a direct link")
             number, acked = _STAMP.unpack(frames[0])
-            if acked > header.acked:  # Two threads of the peer may write their stamps out of order.
-                header.acked = acked
+            # Two threads of the peer may write their stamps out of order.
+            if acked > link.acked_on_link:
+                header.acked = max(acked, header.acked)
+                link.acked_on_link = acked
             if len(frames) > 1:
                 header.received += 1
                 self._accept(link, number, (link.peer, frames[1], frames[2:]))
@@ -320,12 +333,13 @@ class LinkTable:
             if len(payloads) < 2 or payloads[-1] or len(payloads[-2]) != _TAG.size:
                 move(relayed, self._arrived)
                 continue
-            link_id, number = _TAG.unpack(payloads[-2])
+            link_id, number, acked = _TAG.unpack(payloads[-2])
             link = self.by_id.get(link_id)
             if link is not None and link.peer == source:
                 if not number:
                     self._end(link)
                 elif not link.has_ended:
+                    link.log.header.acked = max(acked, link.log.header.acked)
                     self._accept(link, number, (source, header, payloads[:-2]))
                     if link.unacked_bytes >= link.ack_bytes:
                         to_acknowledge[link] = None
@@ -378,9 +392,9 @@ class LinkTable:
 def resent_frames(link_id: bytes, record: Record) -> list[bytes]:
     """Return a logged message as the relay carries it."""
     ((_stamp, *frames),), _consumed, _needed = split_messages(record.data)
-    return [*frames, _TAG.pack(link_id, record.number), NUMBERED]
+    return [*frames, _TAG.pack(link_id, record.number, 0), NUMBERED]
 
 
 def end_marker(link_id: bytes) -> list[bytes]:
     """Return the message that ends a link. A process that has never had one takes it for a PING."""
-    return [_PING, _TAG.pack(link_id, 0), NUMBERED]
+    return [_PING, _TAG.pack(link_id, 0, 0), NUMBERED]

@@ -12,6 +12,7 @@ import datetime
 import os
 import ssl
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from zray.protocol.rows import TlsIdentity
 
@@ -40,7 +41,26 @@ def new_identity(name: str) -> TlsIdentity:
     return TlsIdentity(certificate.public_bytes(pem), private)
 
 
-def new_context(own: TlsIdentity, peer_certificate: bytes, *, is_server: bool) -> ssl.SSLContext:
+class PinnedContext(NamedTuple):
+    """The TLS settings for one end of a link."""
+
+    context: ssl.SSLContext
+    peer_certificate: bytes
+    """In DER format."""
+
+    def shake_hands(self, tls: ssl.SSLObject) -> bool:
+        """Continue the handshake, and return whether it is complete. Raises ssl.SSLError."""
+        try:
+            tls.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        # A library such as truststore makes every context of the process trust the system's CAs.
+        if tls.getpeercert(binary_form=True) != self.peer_certificate:
+            raise ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, "the certificate is not pinned")
+        return True
+
+
+def new_context(own: TlsIdentity, peer_certificate: bytes, *, is_server: bool) -> PinnedContext:
     """Return the context for one end of a link. Raises OSError, which includes ssl.SSLError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -48,10 +68,11 @@ def new_context(own: TlsIdentity, peer_certificate: bytes, *, is_server: bool) -
     context.verify_mode = ssl.CERT_REQUIRED
     if is_server:
         context.num_tickets = 0
-    context.load_verify_locations(cadata=peer_certificate.decode("ascii", "ignore"))
+    pem = peer_certificate.decode("ascii", "ignore")
+    context.load_verify_locations(cadata=pem)
     with _readable_at(own.certificate) as certificate, _readable_at(own.key) as key:
         context.load_cert_chain(certificate, key)
-    return context
+    return PinnedContext(context, ssl.PEM_cert_to_DER_cert(pem))
 
 
 @contextlib.contextmanager

@@ -19,7 +19,7 @@ import pytest
 
 import zray
 import zray.util.collective as col
-from tests import last_release
+from tests import last_release, link_modes
 from tests.cluster.ranks import Rank, check_operations, each_operation, on_all, ones
 from tests.leases import DEFAULT_LEASE_S
 from tests.waiting import wait_until
@@ -42,6 +42,8 @@ UNLINKED_NODE = 3
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Cluster]:
+    if link_modes.current() in ("off", "cut"):
+        pytest.skip("the tests need links that only they end")
     with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         for node in range(4):
             has_links = node != UNLINKED_NODE
@@ -374,6 +376,30 @@ def test_a_waiting_task_releases_its_cpu_and_can_be_cancelled(nodes: Cluster) ->
     (error,) = on_all([other], col.barrier)
     assert "rank 1 left barrier() with KeyboardInterrupt" in str(error)
     zray.kill(other)
+
+
+def test_a_waiting_method_can_be_cancelled(new_group: Any, tmp_path: Path) -> None:
+    def wait() -> None:
+        link_protocol.SILENCE_S = 1e3  # Otherwise the cancellation would end the deposit.
+        mesh = bridge()._rounds.mesh
+        wait = mesh.wait
+        mesh.wait = lambda *arguments: ((tmp_path / "waits").touch(), wait(*arguments))
+        col.barrier()
+
+    ranks = new_group([0, 1])
+    waiting = ranks[1].call.remote(wait)
+    wait_until((tmp_path / "waits").exists)
+    zray.cancel(waiting)
+    assert waiting.exception() is not None
+    (error,) = on_all(ranks[:1], col.barrier)
+    assert "rank 1 left barrier() with TaskCancelledError" in str(error)
+
+
+def test_an_actor_with_a_journal_keeps_the_group_on_the_actor(nodes: Cluster) -> None:
+    journaled = Rank.options(resources={"node0": 1}, max_restarts=1, recovery="state").remote()
+    ranks = [journaled, Rank.options(resources={"node1": 1}).remote()]
+    join(ranks)
+    assert on_all(ranks, state) == [None] * 2
 
 
 @pytest.mark.parametrize("is_linked", [True, False], ids=["linked", "while dialing"])

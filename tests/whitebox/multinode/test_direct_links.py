@@ -27,6 +27,7 @@ from tests.multinode.commands import printed
 from tests.waiting import wait_until
 from zray.client import global_state
 from zray.launch.admin_client import AdminClient
+from zray.net import fds
 from zray.testing import Cluster
 
 SOON = {"net.link_table._OFTEN_CALLS": 1, "net.link_table._ASK_AGAIN_S": 0.05}
@@ -96,6 +97,9 @@ def far_actor(**options):
         def wait_for(self, path):
             while not os.path.exists(path):
                 os.sched_yield()
+
+        def put(self):
+            return [zray.put(1)]
 
         def leave(self):
             zray.actor.exit_actor()
@@ -348,6 +352,54 @@ def test_a_busy_actor_gets_a_backlog_beyond_the_window_in_order(cluster, tmp_pat
     wait_until(
         lambda: zray.get(actor.received.remote()) > received + 5
     )  # The link is in use again.
+
+
+def test_a_message_takes_the_relay_if_the_kernel_would_not_take_all_of_it(cluster):
+    start(cluster)
+    actor = linked()
+    (link,) = own_links()
+    link.wire._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 40_000)
+    link.wire._room_bytes = 0
+    zray.get(actor.note.remote(1, bytes(10)))
+    written = link.log.header.last
+    assert zray.get(actor.note.remote(2, bytes(400_000))) == 2
+    assert link.log.header.last == written < link.number
+
+
+def test_a_reply_through_the_relay_acknowledges_its_call(cluster):
+    start(cluster)
+    actor = linked()
+    (link,) = own_links()
+    for _ in range(5):
+        zray.get(actor.put.remote())
+    assert link.log.header.acked >= link.log.header.last > link.acked_on_link
+
+
+def test_a_process_spends_at_most_an_eighth_of_its_descriptors_on_links(cluster, monkeypatch):
+    monkeypatch.setattr("zray.net.fds.resource.getrlimit", lambda _kind: (32, 32))
+    assert fds.links_allowed() == 2
+    monkeypatch.undo()
+    monkeypatch.setattr("zray.client.connection.links_allowed", lambda: 2)
+    start(cluster)
+    actors = [linked(), linked(), far_actor()]
+    for number in range(300):
+        assert zray.get([each.echo.remote(number) for each in actors]) == [number] * 3
+    assert counts(cluster.nodes[0])["opened"] == 2
+
+
+def test_busy_links_give_way_to_a_worker_that_needs_their_descriptors(cluster):
+    start(cluster)
+    actors, far = [linked() for _ in range(12)], cluster.nodes[1]
+    # The reserve is a quarter of the limit, so the table is now just too full for a worker.
+    limit = len(os.listdir(f"/proc/{far.pid}/fd")) * 4 // 3
+    resource.prlimit(far.pid, resource.RLIMIT_NOFILE, (limit, limit))
+    refs = [each.echo.remote(1) for each in [far_actor(), far_actor()]]
+
+    def have_started() -> bool:
+        zray.get([each.echo.remote(0) for each in actors])
+        return not counts(far)["open"] and zray.wait(refs, timeout=0)[0]
+
+    wait_until(have_started)
 
 
 def test_an_idle_link_closes_and_frees_its_memory_and_a_busy_pair_gets_another(cluster):

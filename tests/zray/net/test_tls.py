@@ -1,22 +1,20 @@
 """Tests that each end of a direct link accepts only the certificate that its node has named."""
 
-import contextlib
 import ssl
 
 import pytest
 
 from zray.net.tls import new_context, new_identity
 
-A, B, STRANGER = (new_identity(name) for name in ("a", "b", "b"))
+A, B, C, STRANGER = (new_identity(name) for name in ("a", "b", "c", "b"))
 
 
 def shake_hands(client_context, server_context):
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = client_context.wrap_bio(to_client, to_server)
-    server = server_context.wrap_bio(to_server, to_client, server_side=True)
-    for end in (client, server) * 2:
-        with contextlib.suppress(ssl.SSLWantReadError):
-            end.do_handshake()
+    client = client_context.context.wrap_bio(to_client, to_server)
+    server = server_context.context.wrap_bio(to_server, to_client, server_side=True)
+    for context, end in ((client_context, client), (server_context, server)) * 2:
+        context.shake_hands(end)
     client.write(b"a secret argument")
     ciphertext = to_server.read()
     assert b"secret" not in ciphertext
@@ -47,16 +45,23 @@ def test_a_client_with_another_key_is_refused():
         shake_hands(client(own=STRANGER), server())
 
 
+def test_a_further_trusted_authority_admits_no_other_peer():
+    own = client()
+    own.context.load_verify_locations(cadata=C.certificate.decode())
+    with pytest.raises(ssl.SSLCertVerificationError, match="not pinned"):
+        shake_hands(own, server(own=C))
+
+
 def test_a_client_without_a_certificate_is_refused():
     anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
     with pytest.raises(ssl.SSLError, match="certificate"):
-        shake_hands(anonymous, server())
+        shake_hands(client()._replace(context=anonymous), server())
 
 
 def test_an_older_version_of_tls_is_refused():
     old = client()
-    old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_2
+    old.context.minimum_version = old.context.maximum_version = ssl.TLSVersion.TLSv1_2
     with pytest.raises(ssl.SSLError):
         shake_hands(old, server())
 

@@ -35,11 +35,16 @@ _WAIT_SLICE_MS = 20
 
 
 def may_link(runtime: CoreWorker) -> bool:
-    """Return whether this process can have links. The keys of a shard must wait in zray.get()."""
+    """Return whether the calling code can have links.
+
+    The keys of a shard must wait in zray.get(), and a journal must see what its actor exchanges.
+    """
+    running = None if runtime.hooks.worker is None else runtime.hooks.worker.execution()
     return (
         bool(runtime.connection.welcome.get("direct_links"))
         and version.in_use() >= messages.OpenLink.since
         and runtime.hooks.turns is None
+        and not (running is not None and running.info.journal_path)
     )
 
 
@@ -52,7 +57,8 @@ class Wire:
         self._scratch = scratch
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._tls = endpoint.context.wrap_bio(
+        self._context = endpoint.context
+        self._tls = self._context.context.wrap_bio(
             self._incoming, self._outgoing, server_side=endpoint.is_server
         )
         self._is_secured = False
@@ -72,9 +78,7 @@ class Wire:
 
     def _shake_hands(self) -> None:
         self._receive()
-        with contextlib.suppress(ssl.SSLWantReadError):
-            self._tls.do_handshake()
-            self._is_secured = True
+        self._is_secured = self._context.shake_hands(self._tls)
         self._ciphertext = memoryview(bytes(self._ciphertext) + self._outgoing.read())
         self._send()
 

@@ -15,6 +15,7 @@ import numpy as np
 
 from zray import api
 from zray.protocol import knobs
+from zray.protocol.cancelled import task_cancelled
 from zray.util.collective.buffers import Array
 from zray.util.collective.group import LEFT, GroupState
 from zray.util.collective.link_mesh import Mesh
@@ -69,6 +70,7 @@ class Rounds:
     ) -> None:
         self._connection = runtime.connection
         self._results = runtime.results
+        self._worker = runtime.hooks.worker
         self._group = group
         self.mesh = mesh
         self._rendezvous = rendezvous
@@ -122,9 +124,16 @@ class Rounds:
             self._withdraw(*self._left_behind.pop())
 
     def _complete(self, round_: _Round) -> None:
-        def has_reply() -> bool:
+        # Without links, the cancellation of an actor's method ends its call to the rendezvous.
+        running = None if self._worker is None else self._worker.execution()
+        cancels = 0 if running is None else running.recursive_cancels
+
+        def is_cancelled() -> bool:
+            return running is not None and running.recursive_cancels != cancels
+
+        def has_news() -> bool:
             refs = (round_.deposits | round_.confirmations).values()
-            return any(ref.key in self._results for ref in refs)
+            return is_cancelled() or any(ref.key in self._results for ref in refs)
 
         pending = round_.swaps
         while True:
@@ -138,7 +147,12 @@ class Rounds:
                 self._time_out(round_, pending)
             until = min(deadline, *(swap.advance_at for swap in pending.values()))
             watched = {peer: events[peer] for peer, swap in pending.items() if swap.is_linked}
-            self.mesh.wait(watched, has_reply, until)
+            self.mesh.wait(watched, has_news, until)
+            if running is not None and is_cancelled():
+                text = f"call {running.name} was cancelled"
+                error = task_cancelled(text, running.submitter, running.number)
+                self._group.on_interrupted(round_.call, error)
+                raise self._group.error() from error
 
     def _serve(self, round_: _Round, peer: int, swap: Swap) -> int:
         """Advance one swap, and return the poll events that its link waits for."""
