@@ -6,6 +6,7 @@ import socket
 import struct
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -34,6 +35,7 @@ class Node(OfflineConnection):
         ours.settimeout(5)
         self.theirs.setblocking(False)
         self.rpc_stream = RpcStream(ours)
+        self.links = SimpleNamespace(rpcs=0)
         self.rpc = RpcClient(self, self, RequestQueue())
         self.extents = BufferPool(self, self, self.rpc)
 
