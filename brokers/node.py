@@ -680,6 +680,9 @@ class Node:
             "spin": self._may_spin,
             "in_cluster": bool(self.objects.node_id),
             "direct_links": self.cluster is not None and self.cluster.direct_links.port is not None,
+            "has_plain_port": bool(
+                self.cluster and self.cluster.remote_objects.bulk_port.plain_port
+            ),
             "is_ephemeral": self.is_ephemeral(self.node_id),
         }
         stream.queue(encode(messages.Welcome(welcome)), descriptors)

@@ -18,9 +18,9 @@ from scripts.bench.limits import Echo
 from zray.testing import Cluster
 
 TITLE = "Calls of actors on other nodes"
-ABOUT = """A call passes from the caller to its node, over the link to the other node, and on to the
-actor. The result returns the same way. The baseline is a bare DEALER and ROUTER over TCP, which
-corresponds to the link alone."""
+ABOUT = """The caller and the actor talk often, so their calls take a direct link with TLS, whether
+or not the cluster has keys. The baseline is a bare DEALER and ROUTER over TCP, without
+encryption."""
 TURNS = 16
 """zray and the baseline alternate this often, so that noise affects both alike."""
 BURST = 10_000

@@ -28,7 +28,7 @@ from zray.errors import CollectiveError, TaskCancelledError
 from zray.protocol import messages
 from zray.state import ask
 from zray.testing import Cluster
-from zray.util.collective import bootstrap, group_manager, link_protocol
+from zray.util.collective import bootstrap, group_manager, inter_node, link_protocol
 from zray.util.collective.link_protocol import Phase
 from zray.util.collective.rendezvous import get_rendezvous
 
@@ -38,6 +38,7 @@ PLACES = [0, 1, 2, 0, 2]
 """The node of each rank. The ranks 0 to 2 are the leaders."""
 SIZE = len(PLACES)
 UNLINKED_NODE = 3
+PLAIN_NODES = [1, 2]
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +48,8 @@ def nodes() -> Iterator[Cluster]:
     with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         for node in range(4):
             has_links = node != UNLINKED_NODE
-            made.add_node(num_cpus=1, resources={f"node{node}": 20}, direct_links=has_links)
+            options = {"direct_links": has_links, "encrypt_objects": node not in PLAIN_NODES}
+            made.add_node(num_cpus=1, resources={f"node{node}": 20}, **options)
         with zray.init(made.address):
             yield made
 
@@ -304,6 +306,29 @@ def test_a_rank_that_stops_between_its_peers_gets_the_blame(new_group: Any) -> N
         assert [ref.exception().rank for ref in refs[:2]] == [2, 2]
     finally:
         os.kill(pid, signal.SIGKILL)
+
+
+def test_large_arrays_between_plain_nodes_take_the_object_stores(new_group: Any) -> None:
+    def rounds_of(count: int) -> tuple[int, list[Any]]:
+        inter_node._PLAIN_BYTES = 100_000
+        inter_node._LINKED_PIECE_BYTES = 10_000
+        before = bridge()._rounds._number
+        col.allreduce(np.ones(count))
+        return bridge()._rounds._number - before, each_operation(count)
+
+    def other(count: int) -> tuple[int, list[Any]]:
+        col.allreduce(np.ones(count))
+        return 0, each_operation(count)
+
+    def differs() -> None:
+        col.allreduce(np.ones(3 if col.get_rank() == 1 else 50_000))
+
+    ranks = new_group([*PLAIN_NODES, PLAIN_NODES[0]])
+    leaders = on_all(ranks, lambda: rounds_of(50_000) if bridge()._rounds else other(50_000))
+    assert [rounds for rounds, _results in leaders] == [1, 1, 0]
+    check_operations([results for _rounds, results in leaders], 50_000)
+    assert all(isinstance(each, ValueError) for each in on_all(ranks, differs))
+    assert {phase for phase, _epoch in filter(None, on_all(ranks, state))} == {Phase.LINKED}
 
 
 def test_a_node_without_links_keeps_the_group_on_the_actor(new_group: Any) -> None:

@@ -165,7 +165,10 @@ class MultiNode(SingleNode):
         def exchange() -> None:
             empty = data[:0]
             gathered = self._bridge.allgather(
-                data if is_local else empty, call, limit_s=self._communicator.limit_s
+                data if is_local else empty,
+                call,
+                nbytes=data.nbytes,
+                limit_s=self._communicator.limit_s,
             )
             if not is_local:
                 (data[:],) = [part for part in gathered if part.size] or [empty]
@@ -182,7 +185,9 @@ class MultiNode(SingleNode):
 
         def exchange() -> None:
             own_data = np.concatenate([results[rank] for rank in local_ranks])
-            gathered = self._bridge.allgather(own_data, call, limit_s=self._communicator.limit_s)
+            gathered = self._bridge.allgather(
+                own_data, call, nbytes=data.nbytes, limit_s=self._communicator.limit_s
+            )
             for ranks, node_data in zip(self._nodes, gathered, strict=True):
                 for rank, part in zip(ranks, np.split(node_data, len(ranks)), strict=True):
                     if rank not in local_ranks:
@@ -207,7 +212,7 @@ class MultiNode(SingleNode):
         ranks = sorted((source, target))
         payload = data if is_source else data[:0]
         gathered = self._bridge.allgather(
-            payload, call, limit_s=self._communicator.limit_s, ranks=ranks
+            payload, call, nbytes=data.nbytes, limit_s=self._communicator.limit_s, ranks=ranks
         )
         if not is_source:
             data[:] = gathered[ranks.index(source)]

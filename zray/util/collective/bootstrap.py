@@ -39,6 +39,8 @@ _CONNECT_S = 5.0
 _LINKS_MARK = "-links-"
 """A rank that can have direct links appends this and its process id to its address. Ranks of
 release 0.5 accept any address, whereas they could not unpickle a further field of RankInfo."""
+_PLAIN_MARK = "-plain"
+"""It precedes that mark if the rank's node has `encrypt_objects=false`."""
 _LINKED_NODES_MAX = knobs.tunes(128)
 """A collective group on more nodes gets no direct links."""
 
@@ -60,6 +62,7 @@ def join(
         # Use an abstract socket, which leaves no file behind if this process dies.
         address = f"\0zray-collective-{secrets.token_hex(8)}"
         if may_link(runtime):
+            address += _PLAIN_MARK if runtime.connection.welcome["has_plain_port"] else ""
             address += _LINKS_MARK + runtime.connection.process.hex()
         listener.bind(address)
         listener.listen(group.size)
@@ -106,7 +109,8 @@ def join(
     bridge = None
     if len(nodes) > 1:
         peers = _peers_to_link(group.rank, [membership.members[rank] for rank in leaders])
-        bridge = Bridge(group, actor, membership, leaders, peers)
+        is_plain = all(_PLAIN_MARK in membership.members[rank].address for rank in leaders)
+        bridge = Bridge(group, actor, membership, leaders, peers, has_plain_objects=is_plain)
     communicator.on_end = _ExitNotifier(group, actor, membership.key, bridge)
     return communicator, bridge, list(nodes.values())
 

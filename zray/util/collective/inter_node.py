@@ -39,6 +39,8 @@ _LINKED_ONE_ROUND_BYTES = knobs.tunes(256 << 10)
 """The most that a leader receives on its links for a one-round allreduce."""
 _LINKED_PIECE_BYTES = knobs.tunes(8 << 20)
 """On links, arrays are reduced in pieces of this size."""
+_PLAIN_BYTES = knobs.tunes(16 << 20)
+"""From this size, unencrypted objects carry an array at least as fast as a link with TLS."""
 _KEPT_RESULT_BYTES = knobs.tunes(64 << 20)
 """The largest result whose memory a leader reuses. New pages cost a tenth of an allreduce."""
 _NO_BYTES = np.empty(0, BYTES)
@@ -54,6 +56,7 @@ class Bridge:
     Args:
         ranks: all leaders in order, including this one.
         peers: the process of each other leader by rank, or nothing if the group gets no links.
+        has_plain_objects: the nodes of all leaders send objects in the clear.
     """
 
     def __init__(
@@ -63,7 +66,10 @@ class Bridge:
         membership: Membership,
         ranks: Sequence[int],
         peers: Mapping[int, bytes],
+        *,
+        has_plain_objects: bool,
     ) -> None:
+        self._has_plain_objects = has_plain_objects
         self._group = group
         self._rendezvous = rendezvous
         self._membership = membership
@@ -109,12 +115,22 @@ class Bridge:
             return None
         return rounds if not ranks or list(ranks) == self._ranks else None
 
+    def _chooses_objects(
+        self, nbytes: int, call: str, limit_s: float, ranks: Sequence[int] = ()
+    ) -> bool:
+        """Return whether an operation on arrays of this size avoids the links."""
+        if not self._has_plain_objects or nbytes < _PLAIN_BYTES:
+            return False
+        if self._linked_rounds(ranks) is not None:
+            self.barrier(call, limit_s=limit_s)  # A leader with another size waits on the links.
+        return True
+
     def barrier(self, call: str, *, limit_s: float) -> None:
         """Wait for all leaders. This and the other operations raise the errors of _exchange()."""
         if self._linked_rounds() is None:
             self._exchange(None, call, limit_s=limit_s)
         else:
-            self.allgather(_NO_BYTES, call, limit_s=limit_s)
+            self.allgather(_NO_BYTES, call, nbytes=0, limit_s=limit_s)
 
     def _exchange(
         self, payload: Any, call: str, *, limit_s: float, ranks: Sequence[int] = ()
@@ -158,8 +174,9 @@ class Bridge:
     ) -> None:
         """Reduce the arrays of all leaders into `out`, which may be `values`."""
         start = 0
+        uses_objects = self._chooses_objects(values.nbytes, call, limit_s)
         while True:
-            rounds = self._linked_rounds()
+            rounds = None if uses_objects else self._linked_rounds()
             end = start + (_PIECE_BYTES if rounds is None else _LINKED_PIECE_BYTES) // out.itemsize
             piece = values[start:end]
             target = piece if out is values else out[start:end]
@@ -177,7 +194,7 @@ class Bridge:
         size = len(self._ranks)
         own_index = self._own_index
         if size == 2 or piece.nbytes * (size - 1) <= _ONE_ROUND_BYTES:
-            self._fold(ufunc, self.allgather(piece, call, limit_s=limit_s), out=out)
+            self._fold(ufunc, self._gather_through_actor(piece, call, limit_s), out=out)
             return
         shares = np.array_split(piece, size)
         refs = [
@@ -191,7 +208,7 @@ class Bridge:
         parts = [shares[own_index] if ref is None else next(fetched) for ref in incoming]
         reduced = np.empty_like(shares[own_index])
         fold(ufunc, parts, out=reduced)
-        everything = self.allgather(reduced, call, limit_s=limit_s)
+        everything = self._gather_through_actor(reduced, call, limit_s)
         for share, result in zip(np.array_split(out, size), everything, strict=True):
             share[:] = result
 
@@ -228,13 +245,23 @@ class Bridge:
         fold(ufunc, parts, out=out)
 
     def allgather(
-        self, values: Array, call: str, *, limit_s: float, ranks: Sequence[int] = ()
+        self, values: Array, call: str, *, nbytes: int, limit_s: float, ranks: Sequence[int] = ()
     ) -> list[Array]:
-        """Return the arrays of all leaders. The caller must not write to those of other nodes."""
-        if (rounds := self._linked_rounds(ranks)) is not None:
+        """Return the arrays of all leaders. The caller must not write to those of other nodes.
+
+        Args:
+            nbytes: the size of the user's array, which is the same in all leaders.
+        """
+        uses_objects = self._chooses_objects(nbytes, call, limit_s, ranks)
+        if not uses_objects and (rounds := self._linked_rounds(ranks)) is not None:
             size = len(self._ranks)
             parts = rounds.run([values.view(BYTES)] * size, [None] * size, call, limit_s=limit_s)
             return [part.view(values.dtype) for part in parts]
+        return self._gather_through_actor(values, call, limit_s, ranks)
+
+    def _gather_through_actor(
+        self, values: Array, call: str, limit_s: float, ranks: Sequence[int] = ()
+    ) -> list[Array]:
         payload = values if values.nbytes <= _INLINE_BYTES else api.put(values)
         gathered = self._exchange(payload, call, limit_s=limit_s, ranks=ranks)
         gathered[(ranks or self._ranks).index(self._group.rank)] = values
