@@ -45,7 +45,7 @@ class DirectLinks:
 
     def _on_opened(self, message: messages.LinkOpened) -> None:
         expecting = self.expected.pop(message.label, None)
-        endpoint = None
+        endpoint = log = None
         # Any failure leaves the pair on the relay. The lack of descriptors is the likely one.
         with contextlib.suppress(OSError, ImportError, ValueError):
             endpoint, log = self._adopt(message)

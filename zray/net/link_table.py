@@ -84,6 +84,7 @@ class Wire(Protocol):
 
         Its rest would otherwise wait for a thread of this process, which may hold the GIL for long.
         """
+        ...
 
     def write(self, data: bytes) -> None:
         """Send or buffer bytes. A closed connection discards them."""

@@ -11,7 +11,7 @@ import contextlib
 import datetime
 import os
 import ssl
-from collections.abc import Iterator
+from collections.abc import Generator
 from typing import NamedTuple
 
 from zray.protocol.rows import TlsIdentity
@@ -76,7 +76,7 @@ def new_context(own: TlsIdentity, peer_certificate: bytes, *, is_server: bool) -
 
 
 @contextlib.contextmanager
-def _readable_at(data: bytes) -> Iterator[str]:
+def _readable_at(data: bytes) -> Generator[str]:
     """Yield the path of a pipe with these bytes, because the ssl module loads keys only by path."""
     reader, writer = os.pipe()
     try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -217,7 +217,8 @@ class Rounds:
         elif swap.received is not None:
             self._perform(round_, peer, swap.on_fetched(swap.received))
         else:
-            vote, call, data = reply[int(peer > self._group.rank)]
+            deposits = cast("list[tuple[int, str, Any]]", reply)
+            vote, call, data = deposits[int(peer > self._group.rank)]
             if not isinstance(data, np.ndarray):
                 data = self._get(data, round_.call, limit_s=round_.limit_s)
             self._perform(round_, peer, swap.on_fetched(Message(vote, call, data)))
