@@ -172,7 +172,9 @@ def test_the_next_node_counts_the_calls_that_a_killed_one_has_kept(place):
 
 
 def test_a_warning_counts_the_one_way_calls_that_are_pending_when_the_node_dies(session):
-    Log.remote().wait_for.remote(session.folder / "never")
+    log = Log.remote()
+    zray.get(log.read.remote())  # If the actor started late, the child's calls could come first.
+    log.wait_for.remote(session.folder / "never")
     text = """
 for each in range(7): log.add.remote(each)
 held = log.add.remote("held")
