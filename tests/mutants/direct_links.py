@@ -84,7 +84,7 @@ DIRECT_LINKS = (
     Fault(
         "direct links: a sender stays on a stalled link",
         _TABLE,
-        "header.resent <= header.acked",
+        "header.resent <= link.acked_on_link",
         "True",
         _UNIT + "arrives_once",
     ),
@@ -163,8 +163,8 @@ DIRECT_LINKS = (
     Fault(
         "direct links: a late acknowledgement lowers an earlier one",
         _TABLE,
-        "acked > header.acked",
-        "True",
+        "acked > link.acked_on_link:\n                header.acked = max(acked, header.acked)",
+        "True:\n                header.acked = acked",
         _UNIT + "late_acknowledgement",
     ),
     Fault(
