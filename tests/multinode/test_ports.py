@@ -65,16 +65,16 @@ def works(directory: str) -> None:
         assert kv.get("key") == b"value"
 
 
-def test_a_node_listens_on_two_ports_and_the_gcs_on_none(place: Place) -> None:
-    ports = [free_port(), free_port()]
-    given = ("--port", str(ports[0]), "--bulk-port", str(ports[1]))
+def test_a_node_listens_on_three_ports_and_the_gcs_on_none(place: Place) -> None:
+    ports = [free_port() for _ in range(3)]
+    given = ("--port", str(ports[0]), "--bulk-port", str(ports[1]), "--direct-port", str(ports[2]))
     head = start(place, "a", "--head", *given)
     other = start(place, "b", "--join", head["address"])
     assert head["address"] == f"127.0.0.1:{ports[0]}"
     assert about(head["directory"])["bulk_address"] == f"tcp://127.0.0.1:{ports[1]}"
     assert listening(head["pid"]) == set(ports)
     assert listening(gcs_pid(head["directory"])) == set()
-    assert len(listening(other["pid"])) == 2
+    assert len(listening(other["pid"])) == 3
     assert place.run("stop", "--all").returncode == 0
 
 
