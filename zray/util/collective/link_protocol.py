@@ -90,7 +90,7 @@ class Agreement:
 
 
 class Message(NamedTuple):
-    """What one leader sends to another in a round. The data is an array of bytes."""
+    """A leader's message to one peer in a round. The data is an array of bytes."""
 
     vote: int
     call: str
@@ -98,7 +98,7 @@ class Message(NamedTuple):
 
 
 class Command(Enum):
-    """What a swap asks of the I/O layer."""
+    """The commands that a Swap returns to its I/O layer."""
 
     CUT = auto()
     """Close the link, whose two ends may be out of step."""
