@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tests.sim import kernel
 from tests.sim.network import Connection
@@ -193,11 +193,16 @@ class SimLinkPort:
         self.expected.clear()
 
 
+class SimTlsSession(NamedTuple):
+    is_server: bool
+
+
 def adopt(_links: object, message: messages.LinkOpened) -> tuple[Endpoint, LogWriter | None]:
     """Replace the method with which a process takes the descriptors of a link."""
     socket: Any = kernel.running.world.direct_links.sockets[message.inodes[0]]
     log = LogWriter(socket.log) if socket.log else None
-    return Endpoint(message.link, socket, None, message.is_server), log
+    session: Any = SimTlsSession(message.is_server)
+    return Endpoint(message.link, socket, session), log
 
 
 class SimLinkSockets:
@@ -208,12 +213,12 @@ class SimLinkSockets:
         self.process = kernel.running.process
         self.wires: list[SimWire] = []
 
-    def open(self, link: Link, socket: SimLinkSocket, _context: None, *, is_server: bool) -> None:
-        link.wire = wire = SimWire(self, link, socket, is_server=is_server)
+    def open(self, link: Link, socket: SimLinkSocket, tls: SimTlsSession) -> None:
+        link.wire = wire = SimWire(self, link, socket, is_server=tls.is_server)
         self.table.by_id[link.id] = link
         self.wires.append(wire)
         socket.on_readable = self.process.notify
-        if not is_server:
+        if not tls.is_server:
             socket.send(_HANDSHAKE)
 
     @property

@@ -18,7 +18,7 @@ from zray.protocol.limits import LINKS_RESERVE
 if TYPE_CHECKING:
     from zray.client.connection import Connection
     from zray.client.sender import Sender
-    from zray.net.tls import PinnedContext
+    from zray.net.tls import TlsSession
 
 
 class Endpoint(NamedTuple):
@@ -26,8 +26,7 @@ class Endpoint(NamedTuple):
 
     link: bytes
     socket: socket.SocketType
-    context: PinnedContext
-    is_server: bool
+    tls: TlsSession
 
 
 class DirectLinks:
@@ -47,7 +46,7 @@ class DirectLinks:
         expecting = self.expected.pop(message.label, None)
         endpoint = log = None
         # Any failure leaves the pair on the relay. The lack of descriptors is the likely one.
-        with contextlib.suppress(OSError, ImportError, ValueError):
+        with contextlib.suppress(OSError, ImportError, MemoryError, ValueError):
             endpoint, log = self._adopt(message)
         if endpoint is not None and not message.label and log is not None:
             self._open(Link(message.link, message.peer, log), endpoint)
@@ -69,15 +68,16 @@ class DirectLinks:
                     own.append(received.popleft())
             if len(own) < len(message.inodes) or is_scarce(max(own), LINKS_RESERVE):
                 raise OSError("the program needs its descriptors")
-            from zray.net.tls import new_context
+            from zray.net.tls import TlsSession, new_context
 
             is_server = message.is_server
             context = new_context(message.identity, message.certificate, is_server=is_server)
+            tls = TlsSession(context, message.certificate)
             log = None if message.label else LogWriter(mmap.mmap(own[1], 0))
             sock = socket.SocketType(fileno=own[0])
             del own[0]
             sock.setblocking(False)
-            return Endpoint(message.link, sock, context, is_server), log
+            return Endpoint(message.link, sock, tls), log
         finally:
             for descriptor in own:
                 os.close(descriptor)
@@ -85,7 +85,7 @@ class DirectLinks:
     def _open(self, link: Link, endpoint: Endpoint) -> None:
         sockets = self._connection.transport.link_sockets(self._table)
         try:
-            sockets.open(link, endpoint.socket, endpoint.context, is_server=endpoint.is_server)
+            sockets.open(link, endpoint.socket, endpoint.tls)
         except OSError:
             self._table.close(link)
 

@@ -48,7 +48,7 @@ Between two processes on different nodes:
     resend_log.py          The unacknowledged messages of a link, which the node can resend.
     link_sockets.py        The TLS connections of a process's links.
     link_port.py           The port at which a node accepts links, and its dialling.
-    tls.py                 The certificates and contexts of links.
+    tls.py                 The certificates and TLS sessions of links.
     output_pipes.py        Finds printed lines that a message on a link would overtake.
 
 Kernel helpers:

@@ -1,7 +1,4 @@
-"""The TLS connections of a process's direct links: the I/O layer of link_table.py.
-
-TLS runs on memory buffers, so that a message costs one system call, and not one for each record.
-"""
+"""The TLS connections of a process's direct links: the I/O layer of link_table.py."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ from .poller import READABLE, WRITABLE
 from .resend_log import log_bytes
 from .retry import is_transient
 from .send_buffer import SEND_BYTES
-from .tls import PinnedContext
+from .tls import TlsSession
 
 _READ_BYTES = knobs.tunes(256 * 1024, tiny=100)
 """The size of one read of a direct link."""
@@ -34,8 +31,6 @@ _SEND_BUFFER_BYTES = 400 * 1024
 """The least send buffer. Linux grants that by default, but gives a new connection only 85 KiB."""
 _PACKET_BYTES = 1024
 """The kernel's overhead for one write."""
-_RECORD_BYTES = 16 * 1024
-"""The most plaintext in a TLS record, and thus in one read of the TLS library."""
 
 
 class LinkSockets:
@@ -63,11 +58,9 @@ class LinkSockets:
         too, so a process need not wait for them."""
         self.scratch = memoryview(bytearray(_READ_BYTES))
 
-    def open(
-        self, link: Link, sock: socket.SocketType, context: PinnedContext, *, is_server: bool
-    ) -> None:
+    def open(self, link: Link, sock: socket.SocketType, tls: TlsSession) -> None:
         """Start the handshake on a connected socket. After an OSError, close the link."""
-        link.wire = wire = TlsWire(self, link, sock, context, is_server=is_server)
+        link.wire = wire = TlsWire(self, link, sock, tls)
         self.table.by_id[link.id] = link
         with self.lock:
             self.by_fd[wire.descriptor] = wire
@@ -105,13 +98,7 @@ class TlsWire:
     """The connection of one link."""
 
     def __init__(
-        self,
-        sockets: LinkSockets,
-        link: Link,
-        sock: socket.SocketType,
-        context: PinnedContext,
-        *,
-        is_server: bool,
+        self, sockets: LinkSockets, link: Link, sock: socket.SocketType, tls: TlsSession
     ) -> None:
         self._sockets = sockets
         self._link: Link | None = link
@@ -119,11 +106,7 @@ class TlsWire:
         self._socket = sock
         self.descriptor = sock.fileno()
         self._lock = sockets.lock
-        self._incoming = ssl.MemoryBIO()
-        self._outgoing = ssl.MemoryBIO()
-        self._context = context
-        self._tls = context.context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
-        self._is_secured = False
+        self._tls = tls
         self._unsent: deque[bytes | memoryview] = deque()
         self._can_write = True
         self._room_bytes = 0
@@ -135,9 +118,8 @@ class TlsWire:
 
     def shake_hands(self) -> None:
         """Continue the handshake. The caller holds the lock."""
-        self._is_secured = self._context.shake_hands(self._tls)
-        self._send(self._outgoing.read())
-        if self._is_secured and self._link is not None:
+        self._send(self._tls.shake_hands())
+        if self._tls.is_secured and self._link is not None:
             self._sockets.table.on_secured(self._link)
 
     def reserve(self, nbytes: int) -> bool:
@@ -172,11 +154,11 @@ class TlsWire:
     def _encrypt(self, data: bytes | memoryview) -> None:
         if self._can_write:
             try:
-                self._tls.write(data)
+                ciphertext = self._tls.encrypt(data)
             except ssl.SSLError:
                 self._stop_writing()
             else:
-                self._send(self._outgoing.read())
+                self._send(ciphertext)
 
     def _send(self, ciphertext: bytes) -> None:
         self._unsent.append(ciphertext)
@@ -242,19 +224,11 @@ class TlsWire:
     def _decrypt(self, count: int) -> list[bytes]:
         if not count:
             raise ssl.SSLEOFError(ssl.SSL_ERROR_EOF, "the peer has closed the link")
-        incoming = self._incoming
-        incoming.write(self._sockets.scratch[:count])
-        chunks: list[bytes] = []
-        if not self._is_secured:
+        tls = self._tls
+        tls.incoming.write(self._sockets.scratch[:count])
+        if not tls.is_secured:
             self.shake_hands()
-        try:
-            while incoming.pending and self._is_secured:
-                chunks.append(self._tls.read(_RECORD_BYTES))
-                if not chunks[-1]:
-                    raise ssl.SSLEOFError(ssl.SSL_ERROR_EOF, "the peer has ended TLS")
-        except ssl.SSLWantReadError:
-            pass  # The library keeps the start of the next record.
-        return chunks
+        return tls.decrypt() if tls.is_secured else []
 
     def drain(self) -> None:
         left_bytes = 2 * log_bytes()  # More than a peer can have unacknowledged.

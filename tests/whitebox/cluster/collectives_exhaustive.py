@@ -129,6 +129,7 @@ def called(name: str, victim: int, step: int, between_nodes: bool) -> None:
 
 def files_in_memory() -> int:
     """Return the number of zray memfds that this process has open or mapped."""
+    zray.get(zray.put(np.ones(1_000_000)))  # A process creates a file for its first stored array.
     maps = Path("/proc/self/maps").read_text(encoding="utf-8").splitlines()
     found = {int(line.split()[4]) for line in maps if "memfd:zray-store" in line}
     for fd in Path("/proc/self/fd").iterdir():

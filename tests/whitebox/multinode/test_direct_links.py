@@ -11,6 +11,7 @@ import random
 import resource
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import textwrap
@@ -430,6 +431,19 @@ def test_an_actor_without_free_descriptors_is_called_through_the_relay(cluster):
         wait_until(
             lambda: zray.get(actor.echo.remote(1)) and counts(cluster.nodes[1])["opened"] > 2
         )
+    assert zray.get(actor.received.remote()) == 0
+    wait_until(lambda: [counts(each)["open"] for each in cluster.nodes] == [0, 0])
+
+
+@pytest.mark.parametrize("error", [ssl.SSLError, MemoryError])
+def test_a_process_that_cannot_start_tls_calls_through_the_relay(cluster, monkeypatch, error):
+    def fail(*_arguments, **_options):
+        raise error
+
+    monkeypatch.setattr(ssl.SSLContext, "wrap_bio", fail)
+    start(cluster)
+    actor = far_actor()
+    wait_until(lambda: zray.get(actor.echo.remote(1)) and counts(cluster.nodes[0])["opened"] > 2)
     assert zray.get(actor.received.remote()) == 0
     wait_until(lambda: [counts(each)["open"] for each in cluster.nodes] == [0, 0])
 

@@ -1,7 +1,7 @@
 """One leader's TLS connections to the other leaders: the sockets below link_protocol.py.
 
-The nodes open the connections in the background (zray/client/direct_links.py). TLS runs on memory
-buffers, as in zray/net/link_sockets.py, and the handshake is a part of the first round.
+The nodes open the connections in the background (zray/client/direct_links.py). The TLS handshake is
+a part of the first round.
 """
 
 from __future__ import annotations
@@ -55,31 +55,24 @@ class Wire:
         self.link = endpoint.link
         self.socket = endpoint.socket
         self._scratch = scratch
-        self._incoming = ssl.MemoryBIO()
-        self._outgoing = ssl.MemoryBIO()
-        self._context = endpoint.context
-        self._tls = self._context.context.wrap_bio(
-            self._incoming, self._outgoing, server_side=endpoint.is_server
-        )
-        self._is_secured = False
+        self._tls = endpoint.tls
         self._ciphertext = memoryview(b"")
         """The bytes that the kernel has not accepted yet."""
 
     def pump(self, swap: Swap) -> int:
         """Move the swap's bytes, and return the poll events to wait for. Raises OSError."""
-        if not self._is_secured:
+        if not self._tls.is_secured:
             self._shake_hands()
-        if self._is_secured:
+        if self._tls.is_secured:
             self._write(swap)
             self._read(swap)
             self._write(swap)  # The acknowledgement.
-        must_write = self._ciphertext or (swap.unsent and self._is_secured)
+        must_write = self._ciphertext or (swap.unsent and self._tls.is_secured)
         return (select.POLLIN if swap.space else 0) | (select.POLLOUT if must_write else 0)
 
     def _shake_hands(self) -> None:
         self._receive()
-        self._is_secured = self._context.shake_hands(self._tls)
-        self._ciphertext = memoryview(bytes(self._ciphertext) + self._outgoing.read())
+        self._ciphertext = memoryview(bytes(self._ciphertext) + self._tls.shake_hands())
         self._send()
 
     def _write(self, swap: Swap) -> None:
@@ -88,11 +81,10 @@ class Wire:
             if not self._ciphertext:
                 if not unsent:
                     return
-                count = self._tls.write(unsent[0][:_CHUNK_BYTES])
-                unsent[0] = unsent[0][count:]
+                self._ciphertext = memoryview(self._tls.encrypt(unsent[0][:_CHUNK_BYTES]))
+                unsent[0] = unsent[0][_CHUNK_BYTES:]
                 if not unsent[0]:
                     unsent.popleft()
-                self._ciphertext = memoryview(self._outgoing.read())
             if not self._send():
                 return
             swap.on_written(time.monotonic())
@@ -114,20 +106,8 @@ class Wire:
         self._decrypt(swap)
 
     def _decrypt(self, swap: Swap) -> None:
-        # With a buffer, read() returns a count. The stubs know only the form without one.
-        read: Callable[..., int] = self._tls.read  # type: ignore[assignment]
-        incoming = self._incoming
-        while (space := swap.space) and (incoming.pending or self._tls.pending()):
-            filled = 0
-            try:
-                while filled < len(space):
-                    count = read(_CHUNK_BYTES, space[filled:])
-                    if not count:
-                        raise ssl.SSLEOFError(ssl.SSL_ERROR_EOF, "the peer has ended TLS")
-                    filled += count
-            except ssl.SSLWantReadError:
-                pass  # The library keeps the start of the next record.
-            swap.on_read(filled, time.monotonic())
+        while (space := swap.space) and self._tls.has_input:
+            swap.on_read(self._tls.decrypt_into(space), time.monotonic())
 
     def _receive(self) -> bool:
         try:
@@ -136,7 +116,7 @@ class Wire:
             return False
         if not count:
             raise ssl.SSLEOFError(ssl.SSL_ERROR_EOF, "the peer has closed the link")
-        self._incoming.write(self._scratch[:count])
+        self._tls.incoming.write(self._scratch[:count])
         return True
 
 
@@ -195,9 +175,8 @@ class Mesh:
         with self._lock:
             if self._labels.get(peer) == label:
                 if endpoint is not None:
-                    with contextlib.suppress(ssl.SSLError):
-                        self.wires[peer] = Wire(endpoint, self._scratch)
-                        return
+                    self.wires[peer] = Wire(endpoint, self._scratch)
+                    return
                 self._has_lost_link = True
         if endpoint is not None:
             self._release(endpoint)
