@@ -61,8 +61,8 @@ print(zray.get(ref))
 def test_a_missing_link_is_named_at_the_join_to_the_driver_and_in_a_remote_status(hosts):
     head, left, right, laptop = map(hosts.add, ("head", "left", "right", "laptop"))
     head.start_head()
+    laptop.connect(head)  # First, because a node reports a key that it has yet to learn.
     right.join(head)
-    laptop.connect(head)
     print(shown := laptop.run("zray-node status --check"))
     assert right.node_id() in shown
     left.run(f"ip route add unreachable {right.address}")

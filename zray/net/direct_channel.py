@@ -112,6 +112,8 @@ class DirectChannel:
         try:
             if inbound.large is not None:
                 rest = memoryview(inbound.large)[sum(inbound.counts) :]
+                if not rest:
+                    return True  # An interrupt came before parse(). An empty read looks like EOF.
                 inbound.counts.extend(map(self.socket.recv_into, (rest,)))
                 return bool(inbound.counts[-1])
             received.extend(map(self.receive, (self.read_bytes,)))

@@ -61,8 +61,9 @@ class LinkSockets:
     def open(self, link: Link, sock: socket.SocketType, tls: TlsSession) -> None:
         """Start the handshake on a connected socket. After an OSError, close the link."""
         link.wire = wire = TlsWire(self, link, sock, tls)
-        self.table.by_id[link.id] = link
         with self.lock:
+            # From here on, the reading thread may find the link and close it.
+            self.table.by_id[link.id] = link
             self.by_fd[wire.descriptor] = wire
             self.epoll.register(wire.descriptor, READABLE)
             if sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < _SEND_BUFFER_BYTES:

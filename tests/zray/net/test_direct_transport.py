@@ -390,6 +390,29 @@ def test_data_read_before_an_interrupt_is_delivered_while_another_thread_is_send
     assert one.receive() == (TWO, b"second", [])
 
 
+def test_an_interrupt_after_the_last_read_of_a_large_frame_keeps_the_channel(
+    ends: Ends, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, two = ends(ONE), ends(TWO)
+    two.connect(ONE, one.endpoint)
+    parse = DirectChannel._parse_large
+
+    def cut_off(channel, inbound, *arguments):
+        if sum(inbound.counts) == len(inbound.large):
+            raise KeyboardInterrupt
+        parse(channel, inbound, *arguments)
+
+    two.send(ONE, b"first", [large := os.urandom(3 << 20)])
+    two.send(ONE, b"second")
+    with monkeypatch.context() as cut:
+        cut.setattr(DirectChannel, "_parse_large", cut_off)
+        with pytest.raises(KeyboardInterrupt):
+            arrives(one, two)
+    assert arrives(one, two) == (TWO, b"first", [large])
+    assert one.knows(TWO)
+    assert arrives(one, two) == (TWO, b"second", [])
+
+
 # -- messages from the node ----------------------------------------------------------------------
 
 
