@@ -195,9 +195,11 @@ class Interrupt(BaseException):
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # An interrupt may strike in an open().
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Or in a finalizer.
 def test_interrupts_neither_lose_nor_repeat_nor_damage_a_call(cluster):
     start(cluster)
     actor, rng, is_armed = linked(), random.Random(2), [False]
+    zray.get(zray.put(np.ones(1_000_000)))  # The first view opens files, which an interrupt leaks.
 
     def interrupt(_signal, _frame):
         if is_armed[0]:
@@ -446,6 +448,24 @@ def test_a_process_that_cannot_start_tls_calls_through_the_relay(cluster, monkey
     wait_until(lambda: zray.get(actor.echo.remote(1)) and counts(cluster.nodes[0])["opened"] > 2)
     assert zray.get(actor.received.remote()) == 0
     wait_until(lambda: [counts(each)["open"] for each in cluster.nodes] == [0, 0])
+
+
+def test_another_thread_may_close_a_link_as_soon_as_it_can_find_it(cluster):
+    start(cluster)
+    table, threads = global_state.runtime().sender.links, []
+
+    class Closing(dict):
+        def __setitem__(self, link_id, link):
+            super().__setitem__(link_id, link)
+            threads.append(threading.Thread(target=table.close, args=(link,)))
+            threads[-1].start()
+            threads[-1].join(0.1)  # It may have to wait for this thread.
+
+    table.by_id, actor = Closing(), far_actor()
+    wait_until(lambda: zray.get(actor.echo.remote(1)) and len(threads) > 2)
+    zray.shutdown()
+    for thread in threads:
+        thread.join()
 
 
 def test_a_node_with_links_off_has_no_port_and_no_links(cluster):
