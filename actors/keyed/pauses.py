@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import chain
 
 from zray.protocol.limits import UPGRADE_DRAIN_S
@@ -28,6 +29,9 @@ from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .suspects import Suspects
 from .turn import UNLOAD, ActiveKey
+
+_REPORTED_S = 5.0
+"""A shard says why it holds calls for longer than this."""
 
 
 class Pauses:
@@ -52,18 +56,19 @@ class Pauses:
         self.drain: Drain | None = None
         """Set while the code is to change, for an upgrade or after an edit."""
         self._begin_drain()
-        now = time.time()
         self.suspects = suspects
+        self._release_at = 0.0
+        self._has_reported = False
         if self.suspects.is_watching:
             self._open_calls.on_finished = self._on_suspect_finished
-            self._hub.at(_now() + self.suspects.release_at - now, self._release_suspects)
+            self._begin_trial()
 
     def pause_if_necessary(self, key: ActiveKey) -> bool:
         """Return whether a key's next call must wait. The key becomes ready again afterwards."""
         call = key.local[0].call if key.local else key.mailbox.inbox[0]
         held = self.suspects.held
         is_held = any((each.client, each.number) in held for each in members_of(call))
-        return is_held or self._awaits_new_code(key)
+        return (is_held and not self._swap_suspects()) or self._awaits_new_code(key)
 
     def is_held(self, key: ActiveKey, hold: Hold) -> bool:
         """Return whether a planned stop holds a key's local call. Its mailbox holds the others."""
@@ -78,15 +83,41 @@ class Pauses:
 
     # -- Suspects --------------------------------------------------------------------------------
 
-    def _release_suspects(self) -> None:
-        self.suspects.release(time.time())
-        self.resume()
+    def _begin_trial(self) -> None:
+        self._release_at = _now() + self.suspects.trial_s
+        self._hub.at(self._release_at, partial(self._end_trial, self._release_at))
+
+    def _end_trial(self, due_at: float) -> None:
+        if due_at == self._release_at:
+            self.suspects.release(time.time())
+            self.resume()
+
+    def _running_calls(self) -> Iterator[CallId]:
+        return ((each.client, each.number) for turn in self._queue.turns for each in turn.members)
+
+    def _swap_suspects(self) -> bool:
+        """Return whether a held call may start after all."""
+        if self.suspects.swap(self._running_calls(), time.time()):
+            self._begin_trial()
+            return True
+        if not self._has_reported and self.suspects.trial_s > _REPORTED_S:
+            self._hub.at(_now() + _REPORTED_S, self._report_held)
+            self._has_reported = True
+        return False
+
+    def _report_held(self) -> None:
+        if self.suspects.held:
+            print(
+                f"zray: {self._instance.description} has died several times while its calls waited."
+                f" To find the cause, it runs half of them alone, for up to"
+                f" {self.suspects.trial_s:.0f} s",
+                file=sys.stderr,
+            )
 
     def _on_suspect_finished(self, identity: CallId) -> None:
-        was_holding = bool(self.suspects.held)
+        if self.suspects.held:
+            self._hub.soon(self.resume)  # The halves may swap once the call's turn has ended.
         self.suspects.on_finished(identity, time.time())
-        if was_holding and not self.suspects.held:
-            self.resume()
 
     # -- Changes of code -------------------------------------------------------------------------
 

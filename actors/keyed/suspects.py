@@ -6,6 +6,9 @@ of calls: those whose hashes start with the same bits. After a few, each incarna
 half of the interrupted calls for twice the time that the last crash has taken, and so learns which
 half crashes. Once that half is a single call, the crashes count against it as if it were running.
 
+The halves trade places whenever no call of the blamed one has a turn. Such a call may be queued
+behind a held one, and a caller that has given up never sends its call again.
+
 The sets have ids above all call ids, so the journal counts their crashes in the same table.
 """
 
@@ -26,6 +29,8 @@ _ALL = 1
 _HASH_BITS = 56
 _LIFETIME_S_MAX = knobs.tunes(300.0)
 """Crashes that are further apart than this are not taken for a crash loop."""
+_TRIAL_LIFETIMES = knobs.tunes(2.0)
+"""One half of the suspects runs alone for this multiple of the time that a crash has taken."""
 
 
 class Suspects:
@@ -37,7 +42,8 @@ class Suspects:
         self._calls: set[CallId] = set()
         """The unfinished ones in the set that the next crash counts against."""
         self.held: set[CallId] = set()
-        self.release_at = now
+        self.trial_s = 0.0
+        """The time for which one half runs alone."""
         sets = [each - _SETS for each in attempts if each > _SETS]
         self.is_watching = bool(sets)
         """Whether a crash has counted against a set. Checkpoints must then list waiting calls."""
@@ -48,7 +54,7 @@ class Suspects:
         if lifetime_s > _LIFETIME_S_MAX:
             self._forget()
         elif attempts[_SETS + _ALL].crashes >= POISON_CRASHES:
-            self.release_at = now + 2 * lifetime_s
+            self.trial_s = _TRIAL_LIFETIMES * lifetime_s
             self._split(max(sets), [*interrupted])
 
     def _split(self, bits: int, calls: list[CallId]) -> None:
@@ -74,10 +80,19 @@ class Suspects:
         """The call that is the whole blamed set, if there is one."""
         return next(iter(self._calls)) if len(self._calls) == 1 else None
 
+    def swap(self, running: Iterable[CallId], now: float) -> bool:
+        """Blame the held half and hold the other one, unless that has a running call."""
+        if not self._calls.isdisjoint(running):
+            return False
+        blamed = self._calls
+        self.release(now)
+        self.held = blamed
+        return True
+
     def release(self, now: float) -> None:
         """Blame the held half from now on, because the other one has not crashed."""
         if self.held:
-            self._blamed, self._calls, self.held = self._blamed + 1, self.held, set()
+            self._blamed, self._calls, self.held = self._blamed ^ 1, self.held, set()
             self._attempts[_SETS].written_at, self._attempts.is_changed = now, True
 
     def on_finished(self, call: CallId, now: float) -> None:
