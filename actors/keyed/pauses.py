@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
 
+from zray.protocol import knobs
 from zray.protocol.limits import UPGRADE_DRAIN_S
 
 from ..actor_call import ActorCall
@@ -30,6 +31,8 @@ from .shard_store import ShardStore
 from .suspects import Suspects
 from .turn import UNLOAD, ActiveKey
 
+_RESEND_S = knobs.tunes(2.0)
+"""The time in which the callers of a restarted shard have sent their calls again."""
 _REPORTED_S = 5.0
 """A shard says why it holds calls for longer than this."""
 
@@ -62,6 +65,7 @@ class Pauses:
         if self.suspects.is_watching:
             self._open_calls.on_finished = self._on_suspect_finished
             self._begin_trial()
+            self._hub.at(_now() + _RESEND_S, self._note_resent)
 
     def pause_if_necessary(self, key: ActiveKey) -> bool:
         """Return whether a key's next call must wait. The key becomes ready again afterwards."""
@@ -82,6 +86,20 @@ class Pauses:
         self._queue.run_soon()
 
     # -- Suspects --------------------------------------------------------------------------------
+
+    def _note_resent(self) -> None:
+        unfinished, held = self._open_calls.unfinished, self.suspects.held
+        # A watch has no key, and neither has an open call.
+        queued = (each for each, key in unfinished.items() if key is not None or each in held)
+        self._forget_after({*queued, *self._running_calls()})
+
+    def _forget_after(self, calls: set[CallId]) -> None:
+        """End the search for a poison call once these calls have finished."""
+        if left := self._open_calls.unfinished.keys() & calls:
+            self._hub.at(_now() + _RESEND_S / 4, partial(self._forget_after, left))
+        else:
+            self.suspects.forget()
+            self.resume()
 
     def _begin_trial(self) -> None:
         self._release_at = _now() + self.suspects.trial_s

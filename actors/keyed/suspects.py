@@ -9,6 +9,9 @@ half crashes. Once that half is a single call, the crashes count against it as i
 The halves trade places whenever no call of the blamed one has a turn. Such a call may be queued
 behind a held one, and a caller that has given up never sends its call again.
 
+The count starts again once the calls that an incarnation has begun with have finished, because none
+of those can be the cause.
+
 The sets have ids above all call ids, so the journal counts their crashes in the same table.
 """
 
@@ -52,7 +55,7 @@ class Suspects:
         lifetime_s = now - (attempts[_SETS].written_at or now)
         attempts[_SETS].written_at, attempts.is_changed = now, True
         if lifetime_s > _LIFETIME_S_MAX:
-            self._forget()
+            self.forget()
         elif attempts[_SETS + _ALL].crashes >= POISON_CRASHES:
             self.trial_s = _TRIAL_LIFETIMES * lifetime_s
             self._split(max(sets), [*interrupted])
@@ -68,7 +71,7 @@ class Suspects:
             bits = 2 * bits + (not first)
         self._blamed, self._calls = bits, {*calls}
         if not calls:
-            self._forget()
+            self.forget()
 
     @property
     def blamed_id(self) -> int:
@@ -103,9 +106,11 @@ class Suspects:
             if not self._calls and self.held:
                 self.release(now)
             elif not self._calls:
-                self._forget()
+                self.forget()
 
-    def _forget(self) -> None:
+    def forget(self) -> None:
+        """End the search, and discard its counts."""
+        self._calls, self.held = set(), set()
         for each in [each for each in self._attempts if each >= _SETS]:
             del self._attempts[each]
         self._attempts.is_changed, self._blamed, self.is_watching = True, _ALL, False

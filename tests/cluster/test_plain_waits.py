@@ -429,12 +429,13 @@ def test_why_follows_a_stuck_key_to_what_it_waits_for(make, how, tmp_path):
     get(call)
 
 
-def test_a_waiting_call_that_keeps_killing_its_shard_fails_alone(make):
+@pytest.mark.parametrize("after_s", [0.1, pytest.param(3.0, marks=pytest.mark.long)])
+def test_a_waiting_call_that_keeps_killing_its_shard_fails_alone(make, after_s):
     keys, gate = make(MixedKey), Gate.remote()
 
     async def wait(self, is_culprit):
         if is_culprit:
-            asyncio.get_running_loop().call_later(0.1, os._exit, 1)
+            asyncio.get_running_loop().call_later(after_s, os._exit, 1)
         await gate.wait.remote()
 
     calls = [keys[each].run_async.remote(wait, each == 2) for each in range(5)]

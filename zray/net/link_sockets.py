@@ -93,6 +93,7 @@ class LinkSockets:
             wire.close()
         self.table.by_peer.clear()
         self.table.by_id.clear()
+        self.table.closed.clear()
 
 
 class TlsWire:

@@ -1,6 +1,7 @@
 """Tests that a shard's search for a poison call holds no call without a reason."""
 
 import asyncio
+import gc
 import os
 import signal
 
@@ -8,7 +9,9 @@ import pytest
 
 import zray
 from tests import knobs
+from tests.printed import printed
 from tests.waiting import wait_until
+from zray.actors.keyed.suspects import Suspects
 
 pytestmark = pytest.mark.slow
 
@@ -20,6 +23,9 @@ class Waiter:
     async def poke(self):
         self.pokes += 1  # The commit lists the unfinished calls.
         return os.getpid()
+
+    async def is_searching(self):
+        return any(each.is_watching for each in gc.get_objects() if type(each) is Suspects)
 
     async def wait(self, folder):
         (folder / str(os.getpid())).touch()
@@ -63,10 +69,20 @@ def test_calls_do_not_wait_for_cancelled_ones_after_repeated_kills(keys, tmp_pat
         zray.get(call, timeout=30)
 
 
-def test_a_shard_says_why_it_holds_calls(keys, tmp_path, capfd):
+def test_a_kill_is_forgotten_once_the_interrupted_calls_have_finished(keys, tmp_path):
+    calls = [keys[each].wait.remote(tmp_path) for each in range(4)]
+    kill_while_calls_wait(keys, tmp_path)
+    assert zray.get(keys["other"].is_searching.remote())
+    (tmp_path / "go").touch()
+    zray.get(calls)
+    wait_until(lambda: not zray.get(keys["other"].is_searching.remote()))
+
+
+def test_a_shard_says_why_it_holds_calls(keys, tmp_path):
     calls = [keys[each].wait.remote(tmp_path) for each in range(8)]
-    for _ in range(3):
-        kill_while_calls_wait(keys, tmp_path)
-    wait_until(lambda: "runs half of them alone" in capfd.readouterr().err)
+    with printed() as output:
+        for _ in range(3):
+            kill_while_calls_wait(keys, tmp_path)
+        wait_until(lambda: "runs half of them alone" in output())
     (tmp_path / "go").touch()
     assert zray.get(calls, timeout=30) == [None] * 8

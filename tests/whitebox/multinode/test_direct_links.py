@@ -463,7 +463,6 @@ def test_another_thread_may_close_a_link_as_soon_as_it_can_find_it(cluster):
 
     table.by_id, actor = Closing(), far_actor()
     wait_until(lambda: zray.get(actor.echo.remote(1)) and len(threads) > 2)
-    zray.shutdown()
     for thread in threads:
         thread.join()
 
