@@ -84,9 +84,9 @@ class Overlay:
         Args:
             preferred: the directories of the runtime_env.
         """
-        if self not in sys.meta_path:
-            self._install()
         self._layers, self._preferred = layers, tuple(os.path.join(each, "") for each in preferred)
+        if self not in sys.meta_path:
+            self._install()  # From here on, another thread's import may call find_spec().
         # A package's __path__ may name an earlier copy.
         self._places |= {each.copy: each.root for each in layers if each.copy}
         omitted = (path for each in layers for path in each.manifest.omitted)
