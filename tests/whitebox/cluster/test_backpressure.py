@@ -95,12 +95,12 @@ def test_a_worker_stops_running_a_map_for_a_caller_that_does_not_read(tmp_path):
 
     client = global_state.runtime()
     with client.connection.read_lock:
-        refs = zray.remote(make).map(range(COUNT))
+        refs = zray.remote(make).map(range(2 * COUNT))
         wait_until(lambda: count(path) * SIZE > LIMIT, 20)
         seen = [-1]
         wait_until(lambda: seen.append(count(path)) or seen[-1] == seen[-2], 20, interval_s=0.1)
-        assert seen[-1] < 2 * FEW
-    assert [len(value) for value in zray.get(refs, timeout=50)] == [SIZE] * COUNT
+        assert seen[-1] < 3 * FEW  # Each of the two workers also finishes a batch.
+    assert [len(value) for value in zray.get(refs, timeout=50)] == [SIZE] * 2 * COUNT
 
 
 def test_results_are_received_while_the_caller_is_not_waiting(tmp_path, monkeypatch):

@@ -241,8 +241,8 @@ def test_the_node_resends_what_a_stalled_link_has_swallowed(cluster):
     link.wire.write = lambda _data: None
     assert [zray.get(actor.note.remote(each)) for each in range(200)] == [*range(200)]
     assert zray.get(actor.noted.remote()) == [*range(200)]
-    # After the first loss, the calls have avoided the link.
-    assert counts(cluster.nodes[0])["resent"] == 1
+    # The calls avoid the link once the actor, which gets no acknowledgements, avoids it too.
+    assert 0 < counts(cluster.nodes[0])["resent"] < 10
 
 
 @pytest.mark.parametrize("end", ["die", "leave"])
