@@ -134,8 +134,12 @@ class Pauses:
 
     def _on_suspect_finished(self, identity: CallId) -> None:
         if self.suspects.held:
-            self._hub.soon(self.resume)  # The halves may swap once the call's turn has ended.
+            self._hub.soon(self._resume_held)  # The call's turn has yet to end.
         self.suspects.on_finished(identity, time.time())
+
+    def _resume_held(self) -> None:
+        if not self.suspects.must_hold(self._running_calls()):
+            self.resume()
 
     # -- Changes of code -------------------------------------------------------------------------
 

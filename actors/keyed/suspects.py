@@ -83,9 +83,13 @@ class Suspects:
         """The call that is the whole blamed set, if there is one."""
         return next(iter(self._calls)) if len(self._calls) == 1 else None
 
+    def must_hold(self, running: Iterable[CallId]) -> bool:
+        """Return whether some calls are held, and a call of the blamed half is running."""
+        return bool(self.held) and not self._calls.isdisjoint(running)
+
     def swap(self, running: Iterable[CallId], now: float) -> bool:
         """Blame the held half and hold the other one, unless that has a running call."""
-        if not self._calls.isdisjoint(running):
+        if self.must_hold(running):
             return False
         blamed = self._calls
         self.release(now)
