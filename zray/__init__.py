@@ -19,11 +19,12 @@ Public API:
     actor/                actor classes, actor handles and the Actor base class
     keyed_actors.py       KeyedActors: many small actors, addressed by key
     steps.py              step(), which journals the outcome of a function
+    stored_collections.py StoredList and StoredDict, whose items are rows of a key
     supervision.py        watch() and ActorEnd
     groups/               ActorGroup: several actors of one class behind one handle
     topics/               topic(): publish and subscribe between actors
     refs.py               ObjectRef and ObjectRefGenerator
-    context.py            get_runtime_context() and fencing_token()
+    context.py            get_runtime_context(), fencing_token() and set_progress()
     state.py              nodes(), cluster_resources() and other queries about the cluster
     errors.py             the exception hierarchy
     logging_config.py     logging configuration for a whole job
@@ -108,7 +109,8 @@ _MODULE_OF = {
     "LoggingConfig": "zray.logging_config",
     "RestartPolicy": "zray.options.restart_policy",
     "embed": "zray.embedding.embed",
-    **dict.fromkeys(("GatewayClient", "fencing_token"), "zray.context"),
+    **dict.fromkeys(("GatewayClient", "fencing_token", "set_progress"), "zray.context"),
+    **dict.fromkeys(("StoredDict", "StoredList"), "zray.stored_collections"),
     "get_runtime_context": "zray.context",
     "install_as_ray": "zray.alias.activation",
     "step": "zray.steps",
@@ -140,7 +142,7 @@ if TYPE_CHECKING:
     from zray.alias.activation import install_as_ray
     from zray.api import cancel
     from zray.client.global_state import init, is_initialized, shutdown
-    from zray.context import GatewayClient, fencing_token, get_runtime_context
+    from zray.context import GatewayClient, fencing_token, get_runtime_context, set_progress
     from zray.embedding.embed import embed
     from zray.groups.group import ActorGroup
     from zray.keyed_actors import KeyedActors
@@ -161,6 +163,7 @@ if TYPE_CHECKING:
     )
     from zray.state import available_resources, cluster_resources, get_gpu_ids, nodes
     from zray.steps import step
+    from zray.stored_collections import StoredDict, StoredList
     from zray.supervision import ActorEnd
     from zray.topics.topic import Topic, topic
     from zray.util.timeline import timeline
@@ -175,6 +178,8 @@ __all__ = [
     "ObjectRef",
     "ObjectRefGenerator",
     "RestartPolicy",
+    "StoredDict",
+    "StoredList",
     "Topic",
     "__version__",
     "available_resources",
@@ -194,6 +199,7 @@ __all__ = [
     "nodes",
     "put",
     "remote",
+    "set_progress",
     "shutdown",
     "step",
     "timeline",

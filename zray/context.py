@@ -358,6 +358,18 @@ class RuntimeContext:
         return None if step is None else step.id
 
     @property
+    def progress(self) -> Any:
+        """A copy of the value that the key's running method has last given to set_progress().
+
+        It is None if that method has given none, if no method of the key runs, and outside a key.
+        """
+        execution = global_state.execution()
+        if execution is None or execution.info.key is None:
+            return None
+        turns = _runtime().hooks.turns
+        return None if turns is None else turns.progress_of(execution.info.key)
+
+    @property
     def current_actor(self) -> ActorHandle:
         """A handle to the current actor. Raises UserError outside an actor."""
         info = self._require_actor("current_actor").info
@@ -406,6 +418,23 @@ def get_runtime_context() -> RuntimeContext:
     return _context
 
 
+def set_progress(value: Any) -> None:
+    """Show a value to the read-only methods of the current key, until the calling method ends.
+
+    They get a copy as ``get_runtime_context().progress``. The value is not stored: after a crash,
+    the method runs again and sets it again. Outside tasks and actors this does nothing, so that a
+    class can be tested without zray.
+
+    Raises:
+        UserError: the caller is a task, an actor that is no key, or a read-only method.
+    """
+    if (execution := global_state.execution()) is None:
+        return
+    if execution.info.key is None or (turns := _runtime().hooks.turns) is None:
+        raise errors.UserError("set_progress() is available only in the methods of KeyedActors")
+    turns.set_progress(value)
+
+
 def fencing_token() -> int:
     """Return the current actor's fencing token, which starts at 1 and grows with each restart.
 
@@ -423,4 +452,11 @@ def fencing_token() -> int:
 
 
 # exit_actor() is listed because stored pickles may name it here.
-__all__ = ["GatewayClient", "RuntimeContext", "exit_actor", "fencing_token", "get_runtime_context"]
+__all__ = [
+    "GatewayClient",
+    "RuntimeContext",
+    "exit_actor",
+    "fencing_token",
+    "get_runtime_context",
+    "set_progress",
+]

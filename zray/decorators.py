@@ -22,7 +22,9 @@ def method(*args: Any, **options: Any) -> Any:
     if args:
         raise errors.OptionError("@zray.method takes keyword options only", option="method")
     parsed = MethodOptions.parse(options)
-    parsed.refuse(("after", "every"), "is an option of one call: use handle.method.options(...)")
+    parsed.refuse(
+        ("after", "every", "request_id"), "is an option of one call: use handle.method.options(...)"
+    )
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         if parsed.batch_size is not None:

@@ -7,6 +7,7 @@ import logging
 import os
 from collections.abc import Callable
 from dataclasses import fields
+from math import inf
 from typing import Any
 
 from zray import errors
@@ -16,9 +17,9 @@ from zray.actor.kill import kill_actor
 from zray.client import global_state
 from zray.compat.moved_modules import forward
 from zray.options.table import ActorOptions
-from zray.protocol import knobs
+from zray.protocol import knobs, version
 from zray.protocol.ids import owner_of
-from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX
+from zray.protocol.method_names import DELETE_KEY, REQUEST_SINCE, SHARD_CODE, SHARD_SUFFIX
 from zray.protocol.specs import DurableSpec, is_anonymous
 from zray.serialization.bindings import code_checksums
 from zray.serialization.module_sources import SCRIPT, source_of
@@ -58,6 +59,8 @@ class KeyedActors:
         interleave: whether other keys of a shard run while a method waits without `await`, as in
             zray.get(). By default only those run that some key waits for, until the wait has held
             up others for 10 s. True lets all run, and False none.
+        request_ttl: the seconds for which a key keeps its answer to a call with a request_id. The
+            default is 24 hours.
         options: further options for the shards, such as namespace or lifetime. With
             survives="node", a second node has a replica of each shard. That option and
             durable=True spread the shards over the nodes.
@@ -68,6 +71,7 @@ class KeyedActors:
     """
 
     _interleave: bool | None = None
+    _request_ttl: float | None = None
 
     def __init__(
         self,
@@ -77,6 +81,7 @@ class KeyedActors:
         shards: int = 8,
         durable: str | os.PathLike[str] | bool | None = None,
         interleave: bool | None = None,
+        request_ttl: float | None = None,
         **options: Any,
     ) -> None:
         from zray.actors.keyed.shard import shard_class
@@ -84,9 +89,11 @@ class KeyedActors:
         _check(name, shards, interleave, options)
         cls, options = _plain_class(cls), _shard_options(cls, options)
         self._name, self._interleave = name, interleave
+        self._request_ttl = _checked_ttl(request_ttl)
         options = _with_cluster_defaults(durable, options)
         fixed = {"recovery": "state", "durable": durable, "get_if_exists": True, "name": name}
-        shard = ActorClass(shard_class(cls, interleave), ActorOptions.parse({**options, **fixed}))
+        parsed = ActorOptions.parse({**options, **fixed})
+        shard = ActorClass(shard_class(cls, interleave, self._request_ttl), parsed)
         # The first shard knows the number. It must agree before other shards store a wrong one.
         first = shard.options(name=f"{name}/0").remote(shards)
         if (actual := wait_for_shard(_ask_count(first))) != shards:
@@ -123,6 +130,8 @@ class KeyedActors:
                     changes.add(f"another version of {cls.__name__}")
         if self._interleave is not None and (setting := self._ask_interleave()) != self._interleave:
             changes.add(f"set to interleave={setting}")
+        if self._request_ttl is not None and (ttl := self._ask_ttl()) != self._request_ttl:
+            changes.add(f"set to request_ttl={ttl}")
         if changes:
             _log.warning(
                 "zray: the running KeyedActors %r keep their code, which is %s. To change it, call"
@@ -132,6 +141,11 @@ class KeyedActors:
 
     def _ask_interleave(self) -> Any:
         return wait_for_shard(_ask(self._shards[0], "interleave_option"))
+
+    def _ask_ttl(self) -> Any:
+        if version.in_use() < REQUEST_SINCE:
+            return None  # The shard may run a release without request ids.
+        return wait_for_shard(_ask(self._shards[0], "request_ttl_option"))
 
     def __getstate__(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self).items() if name != "_handles"}
@@ -193,7 +207,7 @@ class KeyedActors:
 
         self._shards, self._handles = [each._renewed() for each in self._shards], {}
         interleave = self._ask_interleave() if self._interleave is None else self._interleave
-        new_class = shard_class(_plain_class(cls), interleave)
+        new_class = shard_class(_plain_class(cls), interleave, self._request_ttl or self._ask_ttl())
         spec, _captured = prepare_upgrade(self._shards[0], new_class, drain_timeout_s)
         for index, shard in enumerate(self._shards):
             try:
@@ -321,6 +335,20 @@ def _check(name: Any, shards: Any, interleave: Any, options: dict[str, Any]) -> 
         if option in options:
             raise errors.OptionError(f"KeyedActors does not take {option}", option=option)
     _check_serial(options)
+
+
+def _checked_ttl(given: Any) -> float | None:
+    if given is None:
+        return None
+    is_number = isinstance(given, int | float) and not isinstance(given, bool)
+    if not (is_number and 0 < given < inf):
+        kind = errors.OptionError if is_number else errors.OptionTypeError
+        text = f"request_ttl={given!r}: it must be a finite number of seconds, and more than 0"
+        raise kind(text, option="request_ttl")
+    global_state.runtime()  # The session learns the cluster version.
+    if refusal := version.missing_for("request_ttl", REQUEST_SINCE):
+        raise errors.OptionError(refusal, option="request_ttl")
+    return float(given)
 
 
 def _check_serial(options: dict[str, Any]) -> None:

@@ -141,6 +141,8 @@ class MethodKeywords(TypedDict, total=False):
     batch_wait: float | None
     stall_timeout: float | None
     may_block: bool | None
+    read_only: bool | None
+    request_id: str | None
     any_attempt: bool | None
     _generator_backpressure_num_objects: int | None
 

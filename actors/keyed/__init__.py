@@ -17,6 +17,10 @@ Files (P = pure state machine, S = does I/O):
     suspects.py        P  finds a waiting call that keeps killing the shard
     key_methods.py     S  resolves the methods of the user's class
     activations.py     S  loads, saves and evicts the instances of keys
+    items.py           S  writes the rows of stored collections, and keeps snapshots of them
+    item_reader.py     S  reads those rows
+    requests.py        S  the rows of answers to request ids
+    deletions.py       S  deletes expired answers and dropped collections in slices
     open_calls.py      S  the rows of unfinished calls
     timers.py          S  the rows of timers
     fences.py          P  keeps calls without a turn behind the earlier turns

@@ -22,12 +22,14 @@ from zray.serialization.blob import PLAIN
 from zray.serialization.instance_state import EncodedState, is_reloaded
 from zray.serialization.routing_keys import unpack_key
 from zray.serialization.start_hook import Transient, run_start_hook
+from zray.stored_collections import StoredCollection
 
 from ..methods.consumers import Work
 from ..methods.dispatcher import Dispatcher
 from ..methods.unfinished_work import unfinished_tasks
 from .database import GENERATORS, HOOK_TIMER, state_in, state_row
 from .fibers import Fibers
+from .items import Items
 from .key_random import KeyRandom
 from .run_queue import RunQueue
 from .shard_store import ShardStore
@@ -61,11 +63,12 @@ class Activations:
         fibers: Fibers,
         timers: KeyTimers,
         random: KeyRandom,
+        items: Items,
         new_key: Callable[[bytes], ActiveKey],
     ) -> None:
         self._dispatcher, self._store, self._queue = dispatcher, store, queue
         self._fibers, self._timers, self._random = fibers, timers, random
-        self._new_key = new_key
+        self._items, self._new_key = items, new_key
         self._context, self._session = dispatcher.context, dispatcher.context.runtime.session
         self._hub, self.keys = fibers.hub, queue.keys
         self._nbytes = 0
@@ -81,6 +84,12 @@ class Activations:
             return key
         self.evict()
         key = self.keys[packed] = self._new_key(packed)
+        return key
+
+    def copy_of(self, packed: bytes) -> ActiveKey:
+        """Return the record for one read-only call, which has a mailbox of its own."""
+        key = self._new_key(packed)
+        key.is_copy = True
         return key
 
     def _is_full(self) -> bool:
@@ -150,8 +159,12 @@ class Activations:
             first = self._session.tasks.next_number
             with store.refs.loading(key.slot, lambda each: timers.reference(key, each).ref) as refs:
                 store.loaded_numbers += min(len(refs), self._session.tasks.next_number - first)
-                key.value, key.stored = store.codec.decode(state), {**refs} or NOTHING_STORED
+                key.value, key.stored = self._items.decode(key, state), {**refs} or NOTHING_STORED
             turn.may_park = True
+        if key.is_copy:  # The start hook would open its connections for each call.
+            key.transient = _NO_TRANSIENTS
+            self.on_loaded(turn)
+            return key.value
         turn.is_journaled, first = False, self._session.tasks.next_number
         try:
             key.transient = run_start_hook(key.value, self._fibers.drive)
@@ -206,7 +219,7 @@ class Activations:
 
     def encode(self, key: ActiveKey) -> EncodedState:
         try:
-            return self._store.codec.encode(key.value, key.transient)
+            return self._items.encode(key)
         except errors.SerializationError as error:
             raise errors.SerializationError(
                 f"{self._store.label(key.packed)} keeps its earlier state, because the new one"
@@ -216,6 +229,9 @@ class Activations:
     def save(self, turn: Turn, encoded: EncodedState, *, has_ended_timer: bool) -> None:
         """Write the rows of a key's state. Its timers have been committed."""
         key, store, state = turn.key, self._store, b"".join(encoded.parts)
+        if key.items is not None:
+            has_transients = key.transient is not None and key.transient.substitutes
+            key.items.save(may_have_holders=bool(turn.activation.tasks or has_transients))
         if encoded.kinds and not self._has_resources:
             self._has_resources = any(map(_has_reducer, encoded.kinds))
         if not turn.was_active and key.state and key.state != state:
@@ -266,6 +282,7 @@ class Activations:
 
     def delete(self, key: ActiveKey) -> None:
         self._store.subscriptions.delete_all(key.packed)
+        self._items.delete_all(key)
         if self.exists(key):
             self._store.anchor.key_count = (self._store.anchor.key_count or 0) - 1
             self._store.put(key.slot, None)
@@ -296,8 +313,11 @@ class Activations:
             key.activation = None
         self._set_state(key, None)
         key.value, key.transient, key.stored, key.hook_timers = None, None, NOTHING_STORED, ()
+        if key.items is not None:
+            key.items.close()
+            key.items = None
         if key.timers:
-            self._timers.unload(key)
+            self._timers.unload(key, self.keys.get(key.packed) if key.is_copy else None)
 
 
 def _has_transient_objects(value: Any, transient: Transient) -> bool:
@@ -310,5 +330,7 @@ def _has_transient_objects(value: Any, transient: Transient) -> bool:
 
 def _has_reducer(cls: type) -> bool:
     """Return whether Python code decides what the pickle of an instance leaves out."""
+    if issubclass(cls, StoredCollection):
+        return False
     names = ("__getstate__", "__reduce__", "__reduce_ex__")
     return any(type(getattr(cls, name, None)) is FunctionType for name in names)

@@ -25,6 +25,12 @@ In format 2, the first byte of a row's key gives its kind:
        its random generators (actors/recovery/rng_state.py)
     w  a format number, which is 1, and the key of a state's row follow; the value is a packed key
        whose start hook has set a timer (activations.py)
+    e  a format number, which is 1, the key of a state's row, the id of a stored collection and a
+       cell follow; the value is the pickle of that cell (items.py)
+    i  a format number, which is 1, the key of a state's row and the digest of a request id follow;
+       the value is the answer to that request (requests.py)
+    x  a format number, which is 1, a due time and the start of a row's key follow; the value lists
+       the rows to delete then, or is empty for all rows with that start (deletions.py)
     #  nothing follows; the value is the format number
 
 Each value starts with a CRC-32 of the row, and the generation that wrote it. Format 1 has neither.
@@ -64,6 +70,7 @@ HOLE, OPEN_CALL, ATTEMPT = b"q", b"o", b"a"
 SUBSCRIPTIONS, SUBSCRIPTION_DIGESTS = b"p", b"s"
 GENERATORS = b"g1"
 HOOK_TIMER = b"w1"
+ITEM, ANSWER, DELETION = b"e1", b"i1", b"x1"
 _FORMAT = b"2"
 _CHECKSUM_BYTES, ROW_HEADER_BYTES = 4, 10
 _KEY_BYTES_MAX = knobs.tunes(400)

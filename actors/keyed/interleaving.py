@@ -8,6 +8,8 @@ exclusive:
 - A wait for a key lets only those keys run that some key is waiting for. Otherwise two unrelated
   calls between two shards would deadlock.
 - A wait for a shard itself, as in get_actor(), lets the own shard answer such questions too.
+- Read-only methods run during any of these. If the class has some, no wait blocks the thread. One
+  that otherwise would is *strict*, and lets nothing else run.
 
 Once exclusive waits have held up other keys for some time, the shard is *opened*: all keys
 interleave until the last of those waits ends. The option `interleave` is True to keep the shard
@@ -40,8 +42,9 @@ class Mode(Enum):
 class Interleaving(Generic[T]):
     """The plain waits of one shard's turns."""
 
-    def __init__(self, option: bool | None) -> None:
-        self.option = option
+    def __init__(self, option: bool | None, *, has_readers: bool = False) -> None:
+        self.option, self._has_readers = option, has_readers
+        self._strict: set[T] = set()
         self.waits: dict[T, Collection[bytes]] = {}
         """The turns in exclusive waits, each with the keys of this shard that it waits for."""
         self._awaited = Counter[bytes]()
@@ -54,6 +57,10 @@ class Interleaving(Generic[T]):
     def is_exclusive(self) -> bool:
         return bool(self.waits) and self._opened_by is None
 
+    @property
+    def is_strict(self) -> bool:
+        return bool(self._strict) and self._opened_by is None
+
     def begin(
         self, turn: T, own_keys: Collection[bytes], *, is_for_key: bool, is_for_shard: bool = False
     ) -> Mode:
@@ -63,9 +70,13 @@ class Interleaving(Generic[T]):
         self.waits[turn] = own_keys
         self._awaited.update(own_keys)
         needs_thread = is_for_shard or (is_for_key and self.option is None)
+        if self._has_readers and self.option is None and not needs_thread:
+            self._strict.add(turn)
+            return Mode.EXCLUSIVE
         return Mode.EXCLUSIVE if needs_thread else Mode.BLOCKING
 
     def end(self, turn: T) -> None:
+        self._strict.discard(turn)
         for key in self.waits.pop(turn):
             self._awaited[key] -= 1
             if not self._awaited[key]:
@@ -78,7 +89,9 @@ class Interleaving(Generic[T]):
     def may_run(self, turn: T | None, key: bytes) -> bool:
         """Return whether a key may run although no call to it is marked as awaited."""
         # Waits end in reverse order, as the `with` blocks around them must.
-        return not self.is_exclusive or key in self._awaited or turn is next(reversed(self.waits))
+        if not self.is_exclusive or turn is next(reversed(self.waits)):
+            return True
+        return key in self._awaited and not self._strict
 
     def check(self, now: float, *, holds_up_others: bool) -> T | None:
         """Open the shard if it is time, and return the turn that is to blame.

@@ -14,7 +14,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from zray.actor import METHOD_OPTIONS
+from zray import errors
+from zray.actor import METHOD_OPTIONS, ClassInfo
+from zray.client.actor_client import STREAMING
 from zray.compat.legacy_calls import CALL_BY_NAME
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.end_reasons import KILLED
@@ -22,6 +24,7 @@ from zray.protocol.method_names import (
     DELETE_KEY,
     IF_EXISTS,
     KILL_KEY,
+    REQUEST,
     SUBSCRIPTION,
     CallTarget,
     options_of,
@@ -35,18 +38,23 @@ from ..methods.mailbox import Callers
 from ..recovery.attempts import call_id_of
 from .activations import Activations
 from .fibers import Fibers
+from .requests import Requests
 from .shard_store import ShardStore
 from .timers import END, FIRE, KeyTimers
 from .turn import REACTIVATE, RESTARTS, UNLOAD, Turn
 from .turn_hooks import TurnHooks
 
 _DECISIONS = "wanted messages"
+_YIELDS = "yields its results, and only one outcome is stored"
 
 
 class KeyMethods(Instance):
     """The running key, as an Instance."""
 
-    __slots__ = ("_activations", "_cls", "_fibers", "_hooks", "_instance", "_store", "_timers")
+    __slots__ = (
+        *("_activations", "_cls", "_fibers", "_hooks", "_instance", "_store", "_timers"),
+        *("read_only", "requests"),
+    )
 
     def __init__(
         self,
@@ -57,6 +65,7 @@ class KeyMethods(Instance):
         timers: KeyTimers,
         hooks: TurnHooks,
         activations: Activations,
+        requests: Requests,
     ) -> None:
         self._instance, self._store, self._fibers = instance, store, fibers
         self._timers, self._hooks, self._activations = timers, hooks, activations
@@ -67,6 +76,7 @@ class KeyMethods(Instance):
         self.info = shard.info.for_key(b"")
         self.info.class_name = self.info.printed_name = self._cls.__name__
         self.set_policies(self._cls)
+        self.requests, self.read_only = requests, ClassInfo(self._cls).read_only
 
     @property
     def _turn(self) -> Turn:
@@ -83,7 +93,7 @@ class KeyMethods(Instance):
 
     def on_call_failed(self, call: ActorCall, label: str, error: BaseException) -> bool:
         """Let an exception that the RestartPolicy lists crash the key, and not its shard."""
-        self._turn.has_crashed = self.is_crash(error)
+        self._turn.has_crashed = not self._turn.is_answered and self.is_crash(error)
         return False
 
     def retries_of(self, target: CallTarget) -> int:
@@ -92,9 +102,38 @@ class KeyMethods(Instance):
 
     def _resolve(self, target: CallTarget) -> Method:
         method = super()._resolve(target)
+        if REQUEST in target.options:
+            method.function = self._once(method, target.name)
+            method.batch_size = 0
         if target.options.get(IF_EXISTS):
             method.function = self._guarded(method)
         return method
+
+    def _once(self, method: Method, name: str) -> Callable[..., Any]:
+        """Return a function that answers a repeated request id with its first outcome."""
+        function, declared = method.function, getattr(self._cls, name, None)
+        obstacle = ""
+        if name in self.read_only:
+            obstacle = "has read_only=True, so it is safe to repeat"
+        elif method.batch_size:
+            obstacle = "has batch_size, so its calls share one run"
+        elif inspect.isgeneratorfunction(declared) or inspect.isasyncgenfunction(declared):
+            obstacle = _YIELDS
+
+        @calls_user_code
+        def once(*args: Any, **kwargs: Any) -> Any:
+            turn = self._turn
+            try:
+                if reason := obstacle or (_YIELDS if turn.call.returns == STREAMING else ""):
+                    turn.is_answered = True
+                    text = f"{method.label} takes no request_id: it {reason}"
+                    raise errors.OptionError(text, option="request_id")
+                return self.requests.answer(turn, function, args, kwargs)
+            finally:
+                if turn.is_answered:
+                    turn.call.retries = method.retries  # Each retry would get the same error.
+
+        return once
 
     def _guarded(self, method: Method) -> Callable[..., Any]:
         """Return a function that leaves out the unwanted calls, even within a batch."""

@@ -80,7 +80,8 @@ class Pauses:
         return not (_must_run(key) or hold.first_admitted(calls, has_groups=False))
 
     def resume(self) -> None:
-        for key in self._queue.keys.values():
+        copies = (each for each in self._open_calls.unfinished.values() if each and each.is_copy)
+        for key in chain(self._queue.keys.values(), copies):
             if key.turn is None and key.is_busy:
                 self._queue.make_ready(key)
         self._queue.run_soon()

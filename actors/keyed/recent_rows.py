@@ -16,6 +16,8 @@ _FIRST_FLUSH_BYTES = 16 << 10
 """A new shard moves its rows sooner, or a small one would never do so. Damage costs only one row in
 the database, but all later records in the journal."""
 _PAGE_BYTES, _ENTRY_BYTES = 4096, 24
+_INSERTED_MAX = knobs.tunes(4096, tiny=2)
+"""More new rows are sorted into the index at once, because each insertion moves the later ones."""
 
 
 class RecentRows:
@@ -73,6 +75,9 @@ class RecentRows:
     def scan(self, prefix: bytes, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows with a prefix in order, without it. Another thread may only add rows."""
         index = self._index
+        if len(self._unindexed) > _INSERTED_MAX:
+            new = [self._unindexed.popitem()[0] for _ in range(len(self._unindexed))]
+            index[:] = sorted(index + new)
         while self._unindexed:
             insort(index, self._unindexed.popitem()[0])
         at = bisect_left(index, prefix + start)

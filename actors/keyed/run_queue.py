@@ -37,12 +37,12 @@ class RunQueue:
         instance: Instance,
         fibers: Fibers,
         open_calls: OpenCalls,
-        interleave: bool | None,
+        interleaving: Interleaving[Turn],
         run: Callable[[], None],
     ) -> None:
         self._instance, self._fibers, self._open_calls = instance, fibers, open_calls
         self._run = run
-        self.interleaving = Interleaving[Turn](interleave)
+        self.interleaving = interleaving
         self.keys: OrderedDict[bytes, ActiveKey] = OrderedDict()
         """The active keys, least recently used first."""
         self.turns: dict[Turn, None] = {}
@@ -87,7 +87,8 @@ class RunQueue:
         else:
             is_timed = bool(key.local) and is_tick(key.local[0].call)
         (self.timed if is_timed else self.ready)[key] = None
-        if self.interleaving.waits or key.last_awaited in self._open_calls.unfinished:
+        is_awaited = key.last_awaited in self._open_calls.unfinished
+        if self.interleaving.waits or is_awaited or key.is_copy:
             self.urgent[key] = None
 
     def add_local(self, key: ActiveKey, local: LocalCall) -> None:
@@ -126,7 +127,7 @@ class RunQueue:
             return
         if self.urgent:
             self.urgent.pop(key, None)
-        if key.transient is None:
+        if key.transient is None and not key.is_copy:
             del self.keys[key.packed]
 
     def turn_of(self, identity: CallId | None) -> Turn | None:
@@ -142,7 +143,10 @@ class RunQueue:
         interleaving = self.interleaving
         if not interleaving.waits:
             return True
-        if interleaving.option is None and key.last_awaited in self._open_calls.unfinished:
+        if key.is_copy:
+            return interleaving.option is None or interleaving.may_run(turn, b"")
+        is_awaited = key.last_awaited in self._open_calls.unfinished
+        if is_awaited and interleaving.option is None and not interleaving.is_strict:
             return True
         return interleaving.may_run(turn, key.packed)
 

@@ -14,7 +14,9 @@ from ..recovery.state_store import HasStore
 from .shard_store import ShardStore
 from .subscriptions import subscriber_of
 
-INDEPENDENT_OF_KEYS = frozenset({"shard_count", "interleave_option", "code_checksums", SHARD_CODE})
+INDEPENDENT_OF_KEYS = frozenset(
+    {"shard_count", "interleave_option", "request_ttl_option", "code_checksums", SHARD_CODE}
+)
 """The methods of Shard that may overtake the calls of all keys."""
 KEY_IN_ARGUMENTS: dict[str, Callable[[Sequence[Any]], bytes]] = {
     "__zray_subscribe__": lambda arguments: subscriber_of(Row(*arguments[2])),
@@ -23,9 +25,14 @@ KEY_IN_ARGUMENTS: dict[str, Callable[[Sequence[Any]], bytes]] = {
 """Those that concern one key, and how to find it."""
 
 
-def shard_class(cls: type, interleave: bool | None = None) -> type:
+def shard_class(
+    cls: type, interleave: bool | None = None, request_ttl: float | None = None
+) -> type:
     """Return the actor class of the shards for the instances of `cls`."""
-    attributes = {"instance_class": cls, "interleave": interleave, "__module__": __name__}
+    attributes: dict[str, Any] = {"instance_class": cls, "interleave": interleave}
+    attributes["__module__"] = __name__
+    if request_ttl is not None:
+        attributes["request_ttl"] = request_ttl
     return type(cls.__name__ + SHARD_SUFFIX, (Shard,), attributes)
 
 
@@ -34,6 +41,7 @@ class Shard(HasStore):
 
     instance_class: ClassVar[type]
     interleave: ClassVar[bool | None] = None
+    request_ttl: ClassVar[float] = 86_400.0
     store: ShardStore
 
     def __init__(self, count: int) -> None:
@@ -87,6 +95,9 @@ class Shard(HasStore):
 
     def interleave_option(self) -> bool | None:
         return self.interleave
+
+    def request_ttl_option(self) -> float:
+        return self.request_ttl
 
     def keys(self) -> list[bytes]:
         """Return the keys that have an instance, or a call that creates one."""

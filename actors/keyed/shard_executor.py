@@ -11,7 +11,8 @@ commits when it has nothing left to start, before a turn that Commits (recovery/
 wait for, and before a running turn sends a task or an item. The error of a call that never starts
 depends on no state, so it waits for no commit. If a turn blocks, the CommitWatchdog commits.
 
-A call without a key is one of zray's own, and runs as in any journaled actor.
+A read-only call skips that mailbox. It gets a *copy* of its key, with the stored state, which is
+never saved. A call without a key is one of zray's own, and runs as in any journaled actor.
 """
 
 from __future__ import annotations
@@ -57,12 +58,16 @@ from ..recovery.recovery import Recovery
 from .activations import Activations
 from .blame import Blame
 from .database import slot_of
+from .deletions import Deletions
 from .fences import Action, Fences
 from .fibers import Fibers
 from .hub import Hub
+from .interleaving import Interleaving
+from .items import Items
 from .key_methods import KeyMethods
 from .open_calls import OpenCalls, open_row
 from .pauses import Pauses
+from .requests import Requests
 from .run_queue import READY_MAX, RunQueue
 from .running_turn import RunningTurn
 from .shard import INDEPENDENT_OF_KEYS, KEY_IN_ARGUMENTS, Shard
@@ -102,14 +107,16 @@ class ShardExecutor:
         self.store = store = shard.store
         if instance.spec.survives_node:
             store.on_unusable(partial(restart_from_copies, instance.description))
-        loop = make_loop().loop if ClassInfo(store.instance_class).asynchronous else None
+        facts = ClassInfo(store.instance_class)
+        loop = make_loop().loop if facts.asynchronous else None
         self.hub = hub = Hub(context, loop)
         self.fibers = fibers = Fibers(hub, context.runtime)
         self.open_calls = calls = OpenCalls(store, instance)
         calls.recover_attempts(parts.attempts.earlier)
         if parts.attempts.earlier or parts.commits.completed or instance.incarnation:
             rng_state.reseed_rngs()  # Earlier turns may have drawn the checkpoint's numbers.
-        self.queue = queue = RunQueue(instance, fibers, calls, shard.interleave, self._run)
+        interleaving = Interleaving[Turn](shard.interleave, has_readers=bool(facts.read_only))
+        self.queue = queue = RunQueue(instance, fibers, calls, interleaving, self._run)
         suspects = Suspects(parts.attempts.earlier, calls.expected, time.time())
         self.blame = blame = Blame(parts.commits, queue, suspects)
         self.timers = timers = KeyTimers(
@@ -120,11 +127,14 @@ class ShardExecutor:
         store.before_write = self.watchdog.reclaim
         of_turns = context, parts, store, queue, fibers, calls, blame, timers, self.watchdog
         self.hooks = hooks = TurnHooks(*of_turns, self.commit, self._new_attempts)
+        self.deletions = deletions = Deletions(store, hub, queue, parts.commits, parts.timers.clock)
+        items = Items(store, deletions)
         self.activations = activations = Activations(
-            dispatcher, store, queue, fibers, timers, hooks.random, self._new_key
+            dispatcher, store, queue, fibers, timers, hooks.random, items, self._new_key
         )
+        requests = Requests(store, deletions, context.fingerprints, shard.request_ttl)
         self.methods = KeyMethods(
-            instance, dispatcher.callers, store, fibers, timers, hooks, activations
+            instance, dispatcher.callers, store, fibers, timers, hooks, activations, requests
         )
         self._shedder = Shedder()
         queue.no_mailbox = self._new_mailbox()
@@ -134,6 +144,7 @@ class ShardExecutor:
         self.waits = TurnWaits(
             dispatcher, deadlocks, instance, store, queue, fibers, blame, timers, hooks, self.runner
         )
+        self.waits.read_only = facts.read_only
         self.pauses = Pauses(
             context, instance, store, hub, queue, calls, activations, suspects, self._change_code
         )
@@ -290,7 +301,8 @@ class ShardExecutor:
                 yield CallQueue(turn.running.started_at, waiting, [turn.call], turn.key.packed)
 
     def blockers(self, _instance: Instance, call: ActorCall, /) -> list[RunningCall]:
-        key = self.queue.keys.get(call.target.key or b"")
+        is_read = call.target.name in self.methods.read_only
+        key = None if is_read else self.queue.keys.get(call.target.key or b"")
         turns = dict.fromkeys((key.turn if key else None, self.waits.turn_with_thread()))
         return [self._report(each) for each in turns if each and each.call is not call]
 
@@ -458,7 +470,8 @@ class ShardExecutor:
         is_upgrade = packed is None and name == UPGRADE
         if is_upgrade and not may_upgrade:
             return False
-        key = None if packed is None or name == WATCH_KEY else self.activations.find(packed)
+        find = self.activations.copy_of if name in self.methods.read_only else self.activations.find
+        key = None if packed is None or name == WATCH_KEY else find(packed)
         with instance.lock:
             instance.mailbox.pop()
             is_new = self.open_calls.admit(call, key)
@@ -473,7 +486,7 @@ class ShardExecutor:
                     key.mailbox = spares.pop() if spares else self._new_mailbox()
                 key.mailbox.put([call])
                 self.queue.on_call(key, call)
-                if target.is_awaited or self.queue.interleaving.waits:
+                if target.is_awaited or self.queue.interleaving.waits or key.is_copy:
                     self.queue.mark_if_awaited(key, call)
                     self.queue.urgent[key] = None
         if not is_new:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
-from threading import get_ident
+from threading import RLock, get_ident
 from typing import TYPE_CHECKING, Any, Protocol
 
 from zray.client import global_state
@@ -25,11 +25,13 @@ from zray.serialization.routing_keys import unpack_key
 from ..recovery.ledger import Ledger
 from ..recovery.state_store import StateStore
 from .database import CODE, HOLE, LONG_STATE, OPEN_CALL, STATE, StateDatabase
+from .item_reader import ItemReader
 from .recent_rows import RecentRows, Rows
 from .stored_refs import StoredRefs
 
 if TYPE_CHECKING:
     from ..methods.instance import Instance
+    from .deletions import Deletions
     from .open_calls import OpenCalls
     from .subscriptions import KeySubscriptions
 
@@ -43,6 +45,7 @@ class RunningShard(Protocol):
 
     instance: Instance
     open_calls: OpenCalls
+    deletions: Deletions
 
     def busy_keys(self) -> list[bytes]: ...
     def close(self) -> None: ...
@@ -76,6 +79,8 @@ class ShardStore(StateStore):
         self._rows, self._recent = rows, RecentRows(rows)
         self._has_rows_record = False
         self._thread = get_ident()
+        self.flush_lock = RLock()
+        """Keeps the database from changing while another thread reads a stored collection."""
         self.before_write: Callable[[], None] = lambda: None
         self._database = StateDatabase(
             info.journal_path + DATABASE_SUFFIX,
@@ -95,13 +100,15 @@ class ShardStore(StateStore):
     def close(self) -> None:
         if self.executor is not None:
             self.executor.close()
-        self._database.close()
+        with self.flush_lock:
+            self._database.close()
 
     # -- The steps of a StateStore ---------------------------------------------------------------
 
     def before_checkpoint(self) -> None:
         if self.executor is not None:
             self.executor.open_calls.record_holes()
+            self.executor.deletions.before_checkpoint()
             self.refs.move_results()
         self.refs.choose_place()
 
@@ -128,12 +135,13 @@ class ShardStore(StateStore):
             return  # The watchdog commits, and the running turn may be reading the rows.
         sync()
         self._add_code()
-        if self._rows and not database.commit(self._rows, recent.nbytes):
-            return
-        self._rows.clear()
-        self._recent, self._has_rows_record = RecentRows(self._rows), False
-        self.has_changes = False
-        database.compact(named)
+        with self.flush_lock:
+            if self._rows and not database.commit(self._rows, recent.nbytes):
+                return
+            self._rows.clear()
+            self._recent, self._has_rows_record = RecentRows(self._rows), False
+            self.has_changes = False
+            database.compact(named)
 
     def _add_code(self) -> None:
         for digest, data in stored_code.named_in(filter(None, self._rows.values())).items():
@@ -142,7 +150,7 @@ class ShardStore(StateStore):
                 self.put(CODE + digest, data)
 
     def has_open_calls(self) -> bool:
-        return any(self.scan(OPEN_CALL))
+        return self.has_rows(OPEN_CALL)
 
     def check_code(self) -> None:
         for count, (key, state) in enumerate(self.scan(STATE)):
@@ -150,7 +158,8 @@ class ShardStore(StateStore):
                 knobs.reached("_CHECKED_MAX")
                 return
             with self.refs.loading(STATE + key):
-                self.codec.decode(state)
+                (reader := ItemReader(self, key)).load(state)
+            reader.load_samples()
 
     def on_unusable(self, restart: Callable[[str], None]) -> None:
         """Have a damaged database call this function, because the shard has another copy."""
@@ -189,6 +198,9 @@ class ShardStore(StateStore):
             each for each in self._database.scan(prefix, start) if prefix + each[0] not in rows
         )
         return iter(heapq.merge(self._recent.scan(prefix, start), older))
+
+    def has_rows(self, prefix: bytes) -> bool:
+        return any(self.scan(prefix))
 
     def stored_keys(self) -> Iterator[bytes]:
         for _digest, value in self.scan(LONG_STATE):

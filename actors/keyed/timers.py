@@ -37,7 +37,7 @@ from .database import DUE, TIMER
 from .fibers import Fibers
 from .shard_store import ShardStore
 from .tick_window import TickWindow
-from .turn import ActiveKey, LocalCall, Turn
+from .turn import ActiveKey, LocalCall, Turn, refuse_if_read_only
 
 if TYPE_CHECKING:
     from .stored_refs import Ref
@@ -119,10 +119,12 @@ class KeyTimers:
         key.timers[timer.id] = self._live[timer.id] = timer
         return timer
 
-    def unload(self, key: ActiveKey) -> None:
-        """Drop the references that only a key's instance has needed."""
+    def unload(self, key: ActiveKey, original: ActiveKey | None) -> None:
+        """Drop the references that only an instance has needed. A copy shares its original's."""
         session = self._runtime.session
         for timer in [*key.timers.values()]:
+            if self._live.get(timer.id) is not timer or (original and timer.id in original.timers):
+                continue
             is_passed = session.references.is_shared(timer.number) and not timer.is_loaded
             is_busy = timer.trigger is not None or timer.tick in session.actors.by_number
             if not (is_passed or is_busy or timer.number in session.resolver.waiting):
@@ -332,6 +334,7 @@ class KeyTimers:
 
     def request_end(self, timer: KeyTimer, error: bytes) -> None:
         turn = self._fibers.journaled_turn()
+        refuse_if_read_only("cancel a timer")
         if turn is not None and turn.key.packed == timer.key:
             turn.own_effects().timers[timer] = error
         else:

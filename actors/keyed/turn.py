@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from zray import errors
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.session.routes import HeldCalls
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from ..recovery.attempt_log import NewCall
     from ..recovery.idempotent_calls import IdempotentCalls
     from ..recovery.object_archive import Ref
+    from .items import KeyItems
     from .timers import KeyTimer, TimerRow
     from .turn_hooks import TurnAttempts
     from .wait_graph import Wait
@@ -61,6 +63,14 @@ class Generators(NamedTuple):
     has_cached_gaussian: bool
 
 
+class Answer(NamedTuple):
+    """The outcome of a call with a request id, as its row will have it."""
+
+    row: bytes
+    value: bytes
+    refs: tuple[Ref, ...]
+
+
 class KeyTask(NamedTuple):
     """An asyncio task that the code of a key has created."""
 
@@ -80,6 +90,7 @@ class Activation:
     tasks: dict[Task[Any], KeyTask] | None = None
     is_undone = False
     """Whether its changes will never commit, so that its code must send nothing more."""
+    is_read_only = False
 
     def __init__(self, variables: Context) -> None:
         self.variables = variables
@@ -100,19 +111,31 @@ current_activation: ContextVar[Activation | None] = ContextVar("zray_activation"
 """The activation of the calling code. Its asyncio tasks and callbacks inherit it."""
 
 
+def refuse_if_read_only(action: str) -> None:
+    if (activation := current_activation.get()) is not None and activation.is_read_only:
+        raise errors.UserError(
+            f"a method with read_only=True can't {action}, nor can the __init__ or __setstate__"
+            " that runs before it. Do that in another method"
+        )
+
+
 class ActiveKey:
     """A key that has calls, or whose instance is in memory."""
 
     __slots__ = (
         *("hook_timers", "local", "mailbox", "packed", "info", "slot", "state", "stored"),
         *("activation", "last_awaited", "timers", "transient", "turn", "value"),
-        *("has_fired", "last_live", "nbytes"),
+        *("has_fired", "is_copy", "items", "last_live", "nbytes"),
     )
 
     def __init__(self, packed: bytes, slot: bytes, mailbox: Mailbox, info: ExecutionInfo) -> None:
         self.packed, self.mailbox, self.info = packed, mailbox, info
         self.slot = slot
         """The key of the row with its state."""
+        self.is_copy = False
+        """Whether it serves one read-only call. RunQueue.keys lacks it, and it is never saved."""
+        self.items: KeyItems | None = None
+        """None unless its instance has had stored collections."""
         self.local: list[LocalCall] = []
         self.turn: Turn | None = None
         self.last_awaited: CallId | None = None
@@ -181,6 +204,10 @@ class Turn:
     """Keeps its large arguments alive."""
     found: Generators | None = None
     """The generators at the start of its attempt, until it has logged them."""
+    answer: Answer | None = None
+    is_answered = False
+    """Whether its request id has decided the outcome, so that the method does not run."""
+    progress: Any = None
     record_count = 0
     """The number of rows with its attempts."""
     first_number = 0

@@ -46,7 +46,7 @@ from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .stored_refs import Ref
 from .timers import KeyTimers
-from .turn import Effects, Turn, current_activation
+from .turn import Effects, Turn, current_activation, refuse_if_read_only
 from .turn_steps import TurnSteps
 
 _HELD_WARNING_S = 10.0
@@ -81,7 +81,7 @@ class TurnAttempts(AttemptLog):
         self.first_number = turn.first_number
 
     def before_output(self, *, has_record: bool = False) -> None:
-        self._hooks.before_output()
+        self._hooks.commit_before_output()
 
 
 class TurnHooks:
@@ -122,7 +122,7 @@ class TurnHooks:
         self._placed: tuple[NewCall | None, bool] = None, False
         """The entry of the call that is being submitted, and whether that is a repeat."""
 
-    def _caller(self) -> Turn | None:
+    def caller(self) -> Turn | None:
         """Return the running turn, or the one that has started the calling thread."""
         if get_ident() == self._thread:
             return self._fibers.turn
@@ -134,7 +134,7 @@ class TurnHooks:
     def _calls_of_thread(self) -> IdempotentCalls | None:
         if get_ident() == self._thread:
             return None
-        calls, turn = IdempotentCalls(self._context), self._caller()
+        calls, turn = IdempotentCalls(self._context), self.caller()
         with self._runtime.lock:
             effects = Effects() if turn is None else turn.own_effects()
             effects.thread_calls = effects.thread_calls or calls
@@ -151,14 +151,14 @@ class TurnHooks:
     # -- The Recorder protocol -------------------------------------------------------------------
 
     def is_in_actor(self) -> bool:
-        self._refuse_if_undone()
+        self._refuse_effect("call an actor or set a timer")
         return self.is_in_call()
 
     def is_in_call(self) -> bool:
         return self.turn() is not None
 
     def attempt(self) -> TurnAttempts | None:
-        if (turn := self._caller()) is None:
+        if (turn := self.caller()) is None:
             return None
         if get_ident() == self._thread:
             return self.attempts_of(turn)
@@ -184,7 +184,7 @@ class TurnHooks:
         return read() if turn is None else self.running_attempts(turn).read(label, read)
 
     def hold_call(self, route: ActorRoute, /) -> HeldCalls | None:
-        self._refuse_if_undone()
+        self._refuse_effect("call an actor")
         if (step := current_task.step()) is not None:
             step.calls.append(self._session.tasks.next_number)
         if (turn := self.turn()) is None:
@@ -195,11 +195,15 @@ class TurnHooks:
 
     def _held_for_thread(self) -> HeldCalls | None:
         """Return the outbox of the turn whose context a thread has. Others may serve any key."""
-        turn = None if get_ident() == self._thread else self._caller()
+        turn = None if get_ident() == self._thread else self.caller()
         if turn is None or not turn.is_journaled or turn.activation is not current_activation.get():
             return None
         with self._runtime.lock:
             return None if turn.effects is None else turn.effects.held
+
+    def _refuse_effect(self, action: str) -> None:
+        refuse_if_read_only(action)
+        self._refuse_if_undone()
 
     def _refuse_if_undone(self) -> None:
         if (activation := current_activation.get()) is not None and activation.is_undone:
@@ -208,6 +212,10 @@ class TurnHooks:
             )
 
     def before_output(self) -> None:
+        refuse_if_read_only("start a task or an actor")
+        self.commit_before_output()
+
+    def commit_before_output(self) -> None:
         self._refuse_if_undone()
         if (turn := self.turn()) is not None:
             self._log_attempt(turn)
@@ -226,7 +234,7 @@ class TurnHooks:
                 self.commit_now(turn)
 
     def step_runner(self) -> Callable[[Callable[[], Any]], Any] | None:
-        self._refuse_if_undone()
+        self._refuse_effect("take a step")
         if get_ident() != self._thread:
             refuse_thread()
         if (turn := self.turn()) is None:
@@ -276,7 +284,7 @@ class TurnHooks:
 
     @property
     def parent_id(self) -> bytes:
-        turn = self._caller()
+        turn = self.caller()
         if turn is None or not turn.is_journaled:
             return b""
         turn.own_effects()
@@ -298,7 +306,7 @@ class TurnHooks:
     def before_outgoing_call(
         self, route: ActorRoute, method: MethodField, arguments: object, position: int, /
     ) -> int:
-        if (turn := self._caller()) is not None:
+        if (turn := self.caller()) is not None:
             self._parts.attempts.outlive_caller(turn.call)
         if (turn := self.turn()) is None:
             return position
@@ -308,7 +316,7 @@ class TurnHooks:
         return position
 
     def on_sent(self, actor: bytes, number: int) -> None:
-        if (turn := self._caller()) is None:
+        if (turn := self.caller()) is None:
             return
         effects = turn.own_effects()
         effects.numbers.append((actor, number))
@@ -373,7 +381,7 @@ class TurnHooks:
 
     def release_now(self, ref_keys: Collection[RefKey]) -> None:
         """Do as release() does for calling code that may block the hub next (any thread)."""
-        if (turn := self._caller()) is None:
+        if (turn := self.caller()) is None:
             return
         if get_ident() == self._thread:
             self.release(turn, ref_keys)

@@ -15,7 +15,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Generator
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from greenlet import getcurrent
 
@@ -49,9 +49,6 @@ from .shard_store import ShardStore
 from .timers import END, FIRE, KeyTimers
 from .turn import REACTIVATE, RESTARTS, Activation, Turn, current_activation
 from .turn_hooks import TurnHooks
-
-if TYPE_CHECKING:
-    pass
 
 _ANSWERED_MIN = 64
 
@@ -232,7 +229,12 @@ class TurnRunner:
         is_plain = (
             turn.local is None and call.returns != BATCHED and not turn.target.idempotency_key
         )
-        if (is_plain and not self._parts.attempts.earlier) or self._admit(turn):
+        is_admitted = (is_plain and not self._parts.attempts.earlier) or self._admit(turn)
+        if is_admitted and key.is_copy:
+            self._read(turn)
+            if self._hub.is_closed or self._context.exiting is not None:
+                return
+        elif is_admitted:
             encoded = self._execute(turn)
             if turn.end is not None or encoded is None:
                 self._shut_down(turn, is_undone=encoded is None and not turn.deletes)
@@ -249,11 +251,19 @@ class TurnRunner:
                     left = max(0, left - turn.attempts.running.count_queries())
                 warn_of_standing_calls(turn.running.name, left, steps)
             self._apply(turn, encoded)
-            turn.may_park = False
-            if turn.is_deduplicated:
-                self._deduplicator.record(call, turn.replies, self._commits.completed + 1)
+        turn.may_park = False
+        if is_admitted and turn.is_deduplicated:
+            self._deduplicator.record(call, turn.replies, self._commits.completed + 1)
         self._finish(turn)
         self._queue.on_finished(key, turn)
+
+    def _read(self, turn: Turn) -> None:
+        """Run a read-only method on a copy of the stored state, and drop that copy."""
+        turn.activation.is_read_only = True
+        self._calls.execute(self._methods, turn.call, turn.running)
+        self._watchdog.reclaim()
+        turn.end = None  # An exit has ended only the copy.
+        self._activations.unload(turn.key)
 
     def _admit(self, turn: Turn) -> bool:
         """Return False, with the replies, for a call that has already run or that must not."""
@@ -289,6 +299,8 @@ class TurnRunner:
     def _may_run_again(self, turn: Turn, encoded: EncodedState | None) -> bool:
         items, effects = turn.call.items, turn.effects
         if items is None or encoded is None or (effects and (effects.numbers or effects.timers)):
+            return False
+        if turn.key.items is not None and turn.key.items.has_changes:
             return False
         return not turn.call.outlives_caller and items.may_run_again(lambda: encoded)
 
@@ -338,6 +350,7 @@ class TurnRunner:
         turn.found, turn.was_active = self._random.enter(turn.activation), False
         self._random.repeat(turn, is_loaded=False)
         turn.replies.clear()
+        turn.progress = None
         turn.call.members = [*turn.members] if turn.call.returns == BATCHED else None
         return True
 
@@ -359,6 +372,8 @@ class TurnRunner:
             ended = bool(effects and effects.timers and self._timers.commit(key, effects.timers))
             self._activations.save(turn, encoded, has_ended_timer=ended)
             self._random.save(turn)
+            if turn.answer is not None:
+                self._methods.requests.save(turn.answer)
             if turn.end is None:
                 if key.hook_timers:
                     self._activations.record_hook_timers(turn)

@@ -8,7 +8,9 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Collection, Container, Iterator
+from copy import deepcopy
 from threading import get_ident
+from typing import Any
 
 from greenlet import getcurrent
 
@@ -28,7 +30,7 @@ from .interleaving import HELD_UP_S_MAX, Mode
 from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .timers import KeyTimer, KeyTimers
-from .turn import Turn
+from .turn import Turn, refuse_if_read_only
 from .turn_hooks import TurnHooks, not_sent
 from .turn_runner import TurnRunner
 from .wait_graph import Wait, deadlocked_keys
@@ -60,6 +62,7 @@ class TurnWaits:
         self._context, self._hub = dispatcher.context, fibers.hub
         self._runtime, self._thread = self._context.runtime, self._context.main_thread
         self._session, self.interleaving = self._runtime.session, queue.interleaving
+        self.read_only: Collection[str] = ()
         self.blocked: Turn | None = None
         """The turn that blocks the shard's thread in a wait."""
         self._is_hub_needed = self._is_checking = False
@@ -71,6 +74,22 @@ class TurnWaits:
     def before_await(self, ref_keys: Collection[RefKey]) -> None:
         if self.blocked is None or get_ident() != self._thread:
             self._hooks.release_now(ref_keys)
+
+    def before_effect(self, action: str) -> None:
+        refuse_if_read_only(action)
+
+    def set_progress(self, value: Any) -> None:
+        refuse_if_read_only("set the progress")
+        if (turn := self._hooks.caller()) is None:
+            raise errors.UserError(
+                "set_progress() needs a running method of the key, and this code has outlived its"
+                " call: keep the value in an attribute"
+            )
+        turn.progress = deepcopy(value)
+
+    def progress_of(self, packed: bytes) -> Any:
+        key = self._queue.keys.get(packed)
+        return None if key is None or (turn := key.turn) is None else deepcopy(turn.progress)
 
     def pause(self, duration_s: float) -> bool:
         return self.suspend(bool, duration_s, (), True, is_for_shard=True)
@@ -245,9 +264,10 @@ class TurnWaits:
         if self._hub.loop is not None:
             active = self._queue.keys.copy().values()
             keys += (key for key in active if key.activation and key.activation.tasks)
+        targets = (each.target for each in self._unrouted())
         return (
-            any(key.packed not in waiting for key in keys)
-            or any(each.target.key not in waiting for each in self._unrouted())
+            any(key.packed not in waiting and not key.is_copy for key in keys)
+            or any(each.key not in waiting and each.name not in self.read_only for each in targets)
             or self._timers.is_due()
         )
 
@@ -297,9 +317,8 @@ class TurnWaits:
             return calls
         effects, fiber = turn.own_effects(), self._fibers.running
         # The deduplication table may answer a repeat. If it does not, a probe finds the cycle.
-        effects.waits[fiber] = Wait(
-            {n: k for n, k in calls.items() if n not in effects.repeats}, spare
-        )
+        queued = (n for n in calls if n not in effects.repeats and not self._is_read(n))
+        effects.waits[fiber] = Wait({n: calls[n] for n in queued}, spare)
         cycle = deadlocked_keys(turn.key.packed, self._waits_of)
         closing = [number for number, key in calls.items() if key in cycle]
         # A call that has started will take effect, so a probe fails another one of the cycle.
@@ -315,6 +334,11 @@ class TurnWaits:
             raise errors.GetTimeoutError(text, timeout_s=timeout_s)
         self._give_up(turn, closing)
         raise errors.DeadlockError(text)
+
+    def _is_read(self, number: int) -> bool:
+        """Return whether a call to this shard is read-only, so that it waits for no key."""
+        call = self._timers.own_route.pending.get(number) if self.read_only else None
+        return call is not None and name_of(call.method) in self.read_only
 
     def _give_up(self, turn: Turn, numbers: Collection[int]) -> None:
         """Make sure that the turn's own calls among these never run."""

@@ -26,12 +26,14 @@ from zray.serialization.blob import PLAIN
 from zray.serialization.content_hash import ContentHasher
 from zray.serialization.instance_state import EncodedState, StateCodec
 from zray.serialization.start_hook import attributes_of
+from zray.stored_collections import Cell, StoredCollection
 
 from ..methods.references import data_in, namespace_of, reachable
 from .step_values import Roots, is_atom, key_of, members_of
 
-_FIELD, _ITEM, _VALUE, _MEMBER = range(4)
-"""The ways to a part: as an attribute, by index, as the value of a key, or as a key or member."""
+_FIELD, _ITEM, _VALUE, _MEMBER, _CELL = range(5)
+"""The ways to a part: as an attribute, by index, as the value of a key, as a key or member, or as a
+cell of a stored collection."""
 _CONTAINERS = frozenset((dict, list, tuple, set))
 _FROZEN = (tuple, frozenset, FunctionType, BuiltinFunctionType)
 _REQUIRED, _OPTIONAL = range(2)
@@ -40,8 +42,8 @@ _REQUIRED, _OPTIONAL = range(2)
 
 class _Hop(NamedTuple):
     kind: int
-    label: str | int
-    """The name of an attribute, the _label_of() an item, or the hash of a key or a member."""
+    label: str | Cell
+    """The name of an attribute or cell, the _label_of() an item, or the hash of a key or member."""
     position: int = 0
     length: int = 0
 
@@ -146,6 +148,8 @@ def is_reached(parts: dict[int, Any], actor: Any, value: Any) -> bool:
 
 
 def _referents(value: Any, arrays: Any) -> Iterable[Any]:
+    if issubclass(type(value), StoredCollection):
+        return [*value._cache.values()]
     if not issubclass(type(value), arrays):
         return data_in(value)
     if value.base is None:  # The garbage collector does not know the references of an array.
@@ -185,6 +189,8 @@ def _contents(value: Any) -> Iterator[tuple[int, Any]]:
         yield _MEMBER, value
     elif issubclass(kind, (list, tuple, deque)):
         yield _ITEM, value
+    elif issubclass(kind, StoredCollection):
+        yield _CELL, value._cache
     elif kind is _class("numpy", "ndarray") and value.dtype == object:
         yield _ITEM, [*value.flat]
     if kind not in _CONTAINERS and (referents := data_in(value)):
@@ -201,7 +207,7 @@ def _contents(value: Any) -> Iterator[tuple[int, Any]]:
 
 
 def _members(kind: int, collection: Any) -> Collection[Any]:
-    members: Collection[Any] = dict.values(collection) if kind in (_FIELD, _VALUE) else collection
+    members: Collection[Any] = collection if kind in (_ITEM, _MEMBER) else dict.values(collection)
     return members
 
 
@@ -283,7 +289,7 @@ class Search:
         kind, key, length = places[id(part)]
         if kind == _ITEM:
             return _Hop(kind, _label_of(part), key, length)
-        return _Hop(kind, key if kind == _FIELD else _hash(key, self.roots[""]))
+        return _Hop(kind, key if kind in (_FIELD, _CELL) else _hash(key, self.roots[""]))
 
 
 def dump_shared(
@@ -355,8 +361,12 @@ class Resolver:
     def _follow(
         self, link: _Link, roots: Roots, tables: dict[Any, Any], *, is_unique: bool = False
     ) -> Any:
-        value = roots.get(link.root)
+        value: Any = roots.get(link.root)
         for hop in map(_Hop._make, link.hops):
+            if hop.kind == _CELL:  # The repeat may not have loaded the item.
+                is_there = issubclass(type(value), StoredCollection) and value._has(hop.label)
+                value = value._get(hop.label) if is_there else None
+                continue
             if (id(value), hop.kind) not in tables:
                 tables[id(value), hop.kind] = value, _table_of(value, hop.kind, roots[""])
             table = tables[id(value), hop.kind][1]

@@ -42,6 +42,7 @@ from zray.serialization.content_hash import hash_of_atoms
 from zray.serialization.instance_state import StateCodec
 from zray.serialization.lazy_imports import resolve_imports
 from zray.serialization.start_hook import attributes_of
+from zray.stored_collections import StoredCollection
 
 from ..methods.references import is_users_module, reachable
 from .attempts import Attempts
@@ -119,6 +120,7 @@ def _is_atom(kind: Any) -> bool:
     if np and issubclass(kind, (np.generic, np.dtype)):
         return kind is not np.void  # A row of a structured array is a view.
     is_handle = str(kind.__module__).partition(".")[0] == "zray"
+    is_handle &= not issubclass(kind, StoredCollection)
     return kind in (object, NoneType) or issubclass(kind, _ATOMS) or is_handle
 
 
@@ -263,6 +265,8 @@ def members_of(value: Any, with_objects: bool) -> Collection[Any]:
     if type(value) in (list, set, deque) or isinstance(value, tuple):
         return cast("Collection[Any]", value)
     kind: Any = type(value)
+    if issubclass(kind, StoredCollection):
+        return () if value._rows else cast("Collection[Any]", value._cache.values())
     if is_dataclass(kind):
         return [getattr(value, name, None) for name in kind.__dataclass_fields__]
     # An object without == is a client, unless the state has it and saves all its attributes.
@@ -277,7 +281,10 @@ def members_of(value: Any, with_objects: bool) -> Collection[Any]:
 
 
 def content_of(value: Any, limit: int | None, with_objects: bool) -> Any:
-    """Return a summary of an array, a bytearray or a random generator."""
+    """Return a summary of an array, a bytearray, a stored collection or a random generator."""
+    if issubclass(type(value), StoredCollection):  # A step may load items, which is no change.
+        rows = value._rows if limit is None else None
+        return value._changes, rows and rows.changed_items(value)
     if type(value) is getattr(sys.modules.get("numpy"), "ndarray", None):
         if value.dtype.hasobject or value.dtype.names:
             return 0

@@ -26,6 +26,7 @@ from zray.protocol.method_names import (
     DISCONNECT_HOOK,
     IF_EXISTS,
     PINNED,
+    REQUEST,
     STAMP,
     SUBSCRIPTION,
     parse_untrusted,
@@ -40,7 +41,7 @@ _SAFE_METHODS = ("__call__", "__ray_ready__", DISCONNECT_HOOK)
 """The dunder methods that a gateway may call. The others give access to the instance's internals.
 """
 _SAFE_OPTIONS = frozenset(
-    ("name", "backlog", "retries", "key", IF_EXISTS, CLIENT, PINNED, STAMP, SUBSCRIPTION)
+    ("name", "backlog", "retries", "key", IF_EXISTS, CLIENT, PINNED, REQUEST, STAMP, SUBSCRIPTION)
 )
 """The call options that a gateway may set. retry_exceptions would contain pickled classes."""
 _RETURNS_MAX = knobs.raises(1 << 16)
@@ -131,6 +132,8 @@ def _method_name(method: Any) -> str:
         raise RoleError("a method of a gateway's call with options that may be code")
     if type(options.get("key", b"")) is not bytes:
         raise RoleError("a method of a gateway's call with a malformed key")
+    if type(options.get(REQUEST, "")) is not str:
+        raise RoleError("a method of a gateway's call with a malformed request id")
     match options.get(CLIENT, ["", ""]):
         case [str() | None, str()]:
             pass

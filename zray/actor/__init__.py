@@ -39,7 +39,7 @@ from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import ActorOptions, MethodOptions, holds_devices
-from zray.protocol import knobs
+from zray.protocol import knobs, version
 from zray.protocol.limits import OPTION_BYTES_MAX as OPTION_BYTES_MAX  # A released name.
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.specs import JOURNALED, ActorSpec, Lifecycle, MethodSpec, RestartSpec
@@ -66,6 +66,8 @@ _NAME_TIMEOUT_S = 30.0
 """get_if_exists gives up at either limit if it can neither find nor register the name."""
 _VARIANTS_MAX = knobs.rebuilds(256, tiny=1)
 """The number of option sets that one class caches. Further ones are validated each time."""
+_READ_ONLY_SINCE = 7
+"""The cluster version for read_only. An earlier shard would run such a method as any other."""
 _DEFAULT = -3
 """In ClassInfo, the retries of a method that follows its actor's max_task_retries."""
 
@@ -84,6 +86,7 @@ class ClassInfo:
         "exported",
         "has_catalog",
         "methods",
+        "read_only",
     )
 
     def __init__(self, cls: type) -> None:
@@ -93,8 +96,11 @@ class ClassInfo:
         """Whether the exported class has its script's catalog, which a durable actor needs."""
         self.asynchronous = False
         self.methods: dict[str, MethodSpec] = {}
+        self.read_only: set[str] = set()
         if hasattr(cls, SHARD_CODE):  # A shard has the methods of its keys.
-            for name, spec in ClassInfo(vars(cls)["instance_class"]).methods.items():
+            of_keys = ClassInfo(vars(cls)["instance_class"])
+            self.read_only = of_keys.read_only
+            for name, spec in of_keys.methods.items():
                 self.methods[name] = spec._replace(concurrency_group="")
             self.methods[SHARD_CODE] = MethodSpec(1, _DEFAULT, "")
             return
@@ -106,6 +112,8 @@ class ClassInfo:
             if inspect.getattr_static(cls, name) is Actor.__dict__.get(name, cls):
                 continue  # Skip remote() and options() of the Actor base class.
             parsed: MethodOptions = getattr(member, METHOD_OPTIONS, None) or MethodOptions.parse({})
+            if parsed.read_only:
+                self.read_only.add(name)
             self.methods[name] = MethodSpec(
                 returns_of(parsed.num_returns, member),
                 _DEFAULT if parsed.max_task_retries is None else parsed.max_task_retries,
@@ -115,6 +123,14 @@ class ClassInfo:
             )
 
     def method_specs(self, options: ActorOptions) -> dict[str, MethodSpec]:
+        """Return the methods of an actor that is to start. Raises OptionError."""
+        if self.read_only:
+            feature = f"read_only=True on {min(self.read_only)}"
+            text = f"{feature} needs KeyedActors: another actor has no stored state to read"
+            if SHARD_CODE not in self.methods or (
+                text := version.missing_for(feature, _READ_ONLY_SINCE)
+            ):
+                raise errors.OptionError(text, option="read_only")
         default = options.max_task_retries
         return {
             name: spec._replace(max_retries=default) if spec.max_retries == _DEFAULT else spec

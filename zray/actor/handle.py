@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.actor.special_methods import SHADOWED, with_special_methods
 from zray.client import global_state
+from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
 from zray.client.method_signature import ANY, check_arguments, positional_range
 from zray.client.name_lookup import find_actor
@@ -19,7 +20,7 @@ from zray.client.prepared_calls import PreparedCall, Target
 from zray.client.ray_ids import ActorID
 from zray.client.task_context import running_step
 from zray.options.table import MethodOptions
-from zray.protocol import knobs, method_names
+from zray.protocol import knobs, method_names, version
 from zray.protocol.codec import convert
 from zray.protocol.deadlines import Deadline
 from zray.protocol.method_names import MethodField
@@ -52,6 +53,7 @@ _KEPT_OVERRIDES = dict.fromkeys(("key", "dynamic", "only", "retries"), "") | {
     "backlog": "_generator_backpressure_num_objects",
     "retry": "retry_exceptions",
     "any attempt": "any_attempt",
+    method_names.REQUEST: "request_id",
 }
 """The parts of a method field that a further .options() keeps, unless it gives this option."""
 _SHARD_TIMEOUT_S = 86400.0
@@ -285,7 +287,9 @@ class ActorMethod(CalledWithOptions):
         parsed.refuse(
             ("stall_timeout",), "protects the actor's other callers: set it in @zray.method"
         )
-        parsed.refuse(("may_block",), "describes the method's code: set it in @zray.method")
+        parsed.refuse(
+            ("may_block", "read_only"), "describes the method's code: set it in @zray.method"
+        )
         returns = (
             self._returns if parsed.num_returns is None else returns_of(parsed.num_returns, None)
         )
@@ -314,6 +318,10 @@ class ActorMethod(CalledWithOptions):
             overrides["retries"] = retries
         if parsed.any_attempt is not None:
             overrides["any attempt"] = parsed.any_attempt
+        if parsed.request_id is not None:
+            overrides[method_names.REQUEST] = parsed.request_id
+        if method_names.REQUEST in overrides:
+            check_request_id(self._name, "key" in overrides, returns, every_s=schedule[1])
         return ActorMethod(
             self._runtime,
             self._ref,
@@ -536,6 +544,20 @@ class ActorHandle:
         from zray.serialization.routing_keys import unpack_key  # It imports uuid, which is slow.
 
         return f"Actor({self._user_class_name}({unpack_key(self._key)!r}), {self._actor_id.hex()})"
+
+
+def check_request_id(method: str, is_key: bool, returns: int, every_s: float | None = None) -> None:
+    """Raise OptionError if a call cannot have a request id. Its shard checks the rest."""
+    if not is_key:
+        text = f"{method} takes no request_id: only the keys of KeyedActors store their answers"
+    elif returns == STREAMING:
+        text = f"{method} takes no request_id: it streams its results, and only one is stored"
+    elif every_s is not None:
+        text = "request_id contradicts every: the method would run only for the first tick"
+    else:
+        text = version.missing_for("request_id", method_names.REQUEST_SINCE)
+    if text:
+        raise errors.OptionError(text, option="request_id")
 
 
 def restore_handle(

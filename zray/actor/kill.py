@@ -12,6 +12,8 @@ from zray.session.routes import UNBOUND, from_timer
 
 
 def kill_actor(actor: ActorHandle, *, no_restart: bool, delete_state: bool) -> None:
+    if (turns := actor._runtime.hooks.turns) is not None:
+        turns.before_effect("kill an actor")
     if actor._key is not None:
         _kill_key(actor, no_restart=no_restart, delete_state=delete_state)
         return

@@ -172,7 +172,16 @@ class Recorder(Protocol):
 
 
 class Turns(Protocol):
-    """Lets the other keys of a shard run while one of them waits."""
+    """The running methods of a shard's keys. Others run while one of them waits."""
+
+    def before_effect(self, action: str) -> None:
+        """Raise if the calling code is a read-only method."""
+
+    def set_progress(self, value: Any) -> None:
+        """Keep a copy of a value until the calling method ends."""
+
+    def progress_of(self, packed: bytes) -> Any:
+        """Return a copy of the progress of a key's running method, or None."""
 
     def suspend(
         self,

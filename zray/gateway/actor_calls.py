@@ -17,12 +17,20 @@ from typing import Any
 
 from zray import errors
 from zray.actor import ActorMethod, named_handle
+from zray.actor.handle import check_request_id
 from zray.client import global_state
 from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import CallbackLoop
 from zray.protocol.ids import number_of, return_number
-from zray.protocol.method_names import CLIENT, DISCONNECT_HOOK, IF_EXISTS, MethodField, with_options
+from zray.protocol.method_names import (
+    CLIENT,
+    DISCONNECT_HOOK,
+    IF_EXISTS,
+    REQUEST,
+    MethodField,
+    with_options,
+)
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.remote_function import refs_of
@@ -121,10 +129,13 @@ class ActorCalls:
                 self._gateway.on_expired(call)
                 return
             timeout_s = left_s if timeout_s is None else min(timeout_s, left_s)
+        client, field = call.client, method._call_name
         try:
+            if call.request_id is not None:
+                check_request_id(method._name, method._key is not None, returns)
+                field = with_options(field, {REQUEST: call.request_id})
             if DISCONNECT_HOOK in actor.methods:
                 self._add_callee(call, method, actor.methods[DISCONNECT_HOOK])
-            client, field = call.client, method._call_name
             number = runtime.actors.call_packed(
                 route,
                 client.method_fields.get(field) or _method_field(client, field),

@@ -25,7 +25,7 @@ from zray.protocol.limits import (
 
 from . import majordomo
 from .clients import Actor, Call, Client, Frames, Method, Send, key_of
-from .exports import Exports, excerpt, split_key, split_target, split_timeout
+from .exports import Exports, excerpt, split_key, split_options, split_target
 from .values import ResultEncoder, call_blob, error_map
 
 VERSION, FAMILY = b"ZR1", b"ZR"
@@ -301,12 +301,13 @@ class Gateway:
     def _handle_call(self, client: Client, frames: Sequence[bytes], offset: int) -> None:
         head = tuple(frames[: offset + 2])
         call_id, target, arguments = frames[offset + 1 : offset + 4]
-        calls, method, timeout_s = client.calls, client.methods.get(target), None
+        calls, method = client.calls, client.methods.get(target)
+        timeout_s = request_id = None
         try:
             if self._is_draining:
                 raise _stopping("has not run this call")
             if method is None:
-                target, timeout_s = split_timeout(target)
+                target, (timeout_s, request_id) = split_options(target)
                 method = client.methods.get(target)
             if len(calls) >= GATEWAY_CLIENT_CALLS_MAX:
                 knobs.reached("GATEWAY_CLIENT_CALLS_MAX")
@@ -325,7 +326,7 @@ class Gateway:
             self._refuse(client, head, error)
             return
         call = Call(client, head, method)
-        calls[call.key] = call
+        calls[call.key], call.request_id = call, request_id
         if timeout_s is not None:
             call.expires_at = self._now + timeout_s
         has_room = len(calls) <= client.window and not client.held

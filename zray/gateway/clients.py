@@ -178,7 +178,7 @@ class Call:
 
     __slots__ = (
         *("callee", "client", "expires_at", "head", "is_cancelled", "is_stream", "key"),
-        *("is_cancelled_by_client", "lookups_before", "method"),
+        *("is_cancelled_by_client", "lookups_before", "method", "request_id"),
     )
     lookups_before: int
     """The number of lookups that had begun when the call arrived. Only a call that is held or has
@@ -193,5 +193,6 @@ class Call:
         self.is_stream = False
         self.callee: Hashable = None
         """Its key in Client.callees, if it has one."""
+        self.request_id: str | None = None
         self.expires_at: float | None = None
         """The deadline that the client has set, on the gateway's clock."""

@@ -1,22 +1,32 @@
 """The actors and methods that the gateway exports, and which members may call them.
 
-A target is "actor.method", split at the last dot, or "actor" for the actor's __call__. It may
-end with "?timeout=SECONDS". For KeyedActors, the actor is "name[KEY]" with the key in JSON.
+A target is "actor.method", split at the last dot, or "actor" for the actor's __call__. For
+KeyedActors, the actor is "name[KEY]" with the key in JSON. A target may end with options in the
+form of a URL's query: "?timeout=SECONDS&request_id=ID".
 """
 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Mapping
-from typing import AnyStr
+from typing import AnyStr, NamedTuple
+from urllib.parse import unquote_to_bytes
 
 from zray.errors import OptionError
 from zray.protocol import knobs
 
 CALL = "__call__"
-_TIMEOUT = b"?timeout="
+_QUERY = re.compile(rb"\?(timeout|request_id)=.*", re.DOTALL)
 _EXCERPT_LEN_MAX = knobs.counts(100)
 """The length of a client's text that an error or a log line quotes."""
+
+
+class CallOptions(NamedTuple):
+    """The options at the end of a target."""
+
+    timeout_s: float | None = None
+    request_id: str | None = None
 
 
 class Exports:
@@ -86,11 +96,38 @@ def excerpt(text: AnyStr) -> AnyStr:
     return text[:_EXCERPT_LEN_MAX] + "..."
 
 
-def split_timeout(target: bytes) -> tuple[bytes, float | None]:
-    """Return a target without its timeout, and the timeout. Raise OptionError if it is invalid."""
-    name, marker, text = target.rpartition(_TIMEOUT)
-    if not marker or b"]" in text:  # A key may contain the marker.
-        return target, None
+def split_options(target: bytes) -> tuple[bytes, CallOptions]:
+    """Return a target without its options, and those. Raise OptionError if one is invalid."""
+    tail = target.rfind(b"]") + 1  # A key may contain the text of a query.
+    if (query := _QUERY.search(target, tail)) is None:
+        return target, CallOptions()
+    given: dict[bytes, bytes] = {}
+    for part in query[0][1:].split(b"&"):
+        name, _equals, text = part.partition(b"=")
+        if name not in (b"timeout", b"request_id") or name in given:
+            shown = excerpt(name).decode(errors="replace")
+            raise OptionError(
+                f"{shown!r} is unknown or repeated: a target takes timeout and request_id, each"
+                " once. Percent-encode a value that has & or ]",
+                option=shown,
+            )
+        given[name] = text
+    return target[: query.start()], CallOptions(
+        _seconds(given[b"timeout"]) if b"timeout" in given else None,
+        _request_id(given[b"request_id"]) if b"request_id" in given else None,
+    )
+
+
+def _request_id(text: bytes) -> str:
+    try:
+        if request_id := unquote_to_bytes(text).decode():
+            return request_id
+    except UnicodeDecodeError:
+        pass
+    raise OptionError("request_id must be UTF-8 text, and not empty", option="request_id")
+
+
+def _seconds(text: bytes) -> float:
     try:
         timeout_s = float(text)
     except ValueError:
@@ -100,7 +137,7 @@ def split_timeout(target: bytes) -> tuple[bytes, float | None]:
             f"timeout={excerpt(text).decode(errors='replace')}: give seconds, as in ?timeout=0.2",
             option="timeout",
         )
-    return name, timeout_s
+    return timeout_s
 
 
 def _is_public(method: str) -> bool:

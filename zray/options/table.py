@@ -218,6 +218,16 @@ _ROWS = (
         " pickle its state before each pipelined call. True declares that it may wait. None leaves"
         " that to an analysis of its code.",
     ),
+    Option(
+        "read_only", "bool", {"method": None}, validators.boolean,
+        "In @zray.method: True runs a method of a key on a copy of its last committed state, also"
+        " while another call of that key waits. It creates no key, and its changes are dropped.",
+    ),
+    Option(
+        "request_id", "string", {"method": None}, validators.text,
+        "For one call of a key: a later call with the same id gets the first outcome, and the"
+        " method does not run again. The id lasts for the request_ttl of the KeyedActors.",
+    ),
     # Failures.
     Option(
         "max_retries", "integer >= -1", {"task": 3}, validators.integer_from(-1),
@@ -785,8 +795,15 @@ class MethodOptions(_Options):
     stall_timeout: float | None
     any_attempt: bool | None
     may_block: bool | None
+    read_only: bool | None
+    request_id: str | None
 
     def _check_consistency(self) -> None:
+        if self.read_only and self.batch_size is not None:
+            raise OptionError(
+                "read_only=True contradicts batch_size: each such call runs on its own copy",
+                option="read_only",
+            )
         if self.may_block is False and self.batch_size is not None:
             raise OptionError(
                 "may_block=False contradicts batch_size: a batch may wait to fill",

@@ -22,7 +22,7 @@ from . import knobs
 from .limits import CHANNEL_MESSAGE_BYTES_MAX
 from .packing import encoding_error
 from .sizes import check_size
-from .version import in_use
+from .version import in_use, too_new
 
 
 class Row(Struct, array_like=True):
@@ -64,10 +64,7 @@ def kinds_of(base: type[M_co]) -> list[type[M_co]]:
 
 
 def too_new_text(message_type: type[Message], cluster_version: int) -> str:
-    return (
-        f"{name_of(message_type)} needs the cluster version {message_type.since}, and that is"
-        f" {cluster_version}: finish the upgrade with `zray-node cluster-version --raise`"
-    )
+    return too_new(name_of(message_type), message_type.since, cluster_version)
 
 
 def _as_builtin(value: object) -> object:

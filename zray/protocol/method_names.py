@@ -37,6 +37,8 @@ SUBSCRIPTION = "subscription"
 the message only if the key still has that subscription."""
 CLIENT = "client"
 """The option with which a gateway names the client of a call, as [key name, connection id]."""
+REQUEST, REQUEST_SINCE = "request", 7
+"""The option with the id by which a key recognizes a repeat, and the cluster version for it."""
 DISCONNECT_HOOK = "__zray_disconnect__"
 """The method that a gateway calls after the connection of a client has ended."""
 STORE_SUBSCRIPTIONS = "__zray_store_subscriptions__"
@@ -98,7 +100,7 @@ class CallTarget(Struct, frozen=True, gc=False):
     name: str
     group: str
     options: Mapping[str, Any]
-    """The options of the call, except its key, AWAITED, SUBSCRIPTION and CLIENT."""
+    """Its options, except the key, AWAITED, SUBSCRIPTION and CLIENT. REQUEST is only True."""
     key: bytes | None
     """The packed key, in a call to KeyedActors."""
     method: MethodField
@@ -107,6 +109,7 @@ class CallTarget(Struct, frozen=True, gc=False):
     """The whole field without its idempotency key."""
     idempotency_key: IdempotencyKey | None = None
     is_awaited: bool = False
+    request_id: str | None = None
 
 
 def target_of(field: MethodField) -> CallTarget:
@@ -130,6 +133,7 @@ def target_of(field: MethodField) -> CallTarget:
         base.address,
         idempotency_key,
         base.is_awaited,
+        base.request_id,
     )
 
 
@@ -142,8 +146,10 @@ def _decode(field: MethodField) -> CallTarget:
     if is_shared:
         return CallTarget(name, group, options, None, field, field, None, is_awaited)
     name = sys.intern(name)  # The cache has an entry for each key.
-    method = method_field(name, group, options)
-    return CallTarget(name, group, options or _NO_OPTIONS, key, method, field, None, is_awaited)
+    if (request_id := options.get(REQUEST)) is not None:
+        options[REQUEST] = True  # All requests share one entry in the table of methods.
+    method, shared = method_field(name, group, options), options or _NO_OPTIONS
+    return CallTarget(name, group, shared, key, method, field, None, is_awaited, request_id)
 
 
 @lru_cache(maxsize=knobs.memoized(256))

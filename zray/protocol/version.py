@@ -73,6 +73,18 @@ def in_use(cluster_version: int = 0) -> int:
     return max(own.oldest, min(cluster_version or _cluster_version, own.newest))
 
 
+def missing_for(feature: str, since: int) -> str:
+    """Return why the cluster version does not allow a feature yet, or ""."""
+    return "" if in_use() >= since else too_new(feature, since, in_use())
+
+
+def too_new(feature: str, since: int, cluster_version: int) -> str:
+    return (
+        f"{feature} needs the cluster version {since}, and that is {cluster_version}: finish the"
+        " upgrade with `zray-node cluster-version --raise`"
+    )
+
+
 def use(cluster_version: int) -> None:
     """Record the version of the cluster that this process belongs to."""
     global _cluster_version

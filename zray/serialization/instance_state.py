@@ -52,6 +52,8 @@ REDUCE_STORED = "_reduce_stored"
 """The method with which one of zray's own types replaces __reduce__ in stored values."""
 PersistentIds = Callable[[Any], Any] | None
 """The hook of pickle that replaces an object with an id, or the one that loads such an id."""
+Memo = dict[int, tuple[int, Any]]
+"""The memo of a pickler: each object of a pickle, by its id()."""
 _HEADER = struct.Struct("<2sQQ")
 _BYTEARRAY = re.compile(pickle.BYTEARRAY8 + rb".{5}\x00{3}", re.DOTALL)
 """The opcode and the length of a bytearray in a pickle."""
@@ -130,7 +132,9 @@ _REUSED_BYTES = 1024
 """The memo of a pickler never shrinks, so one that has written more is slower than a new one."""
 
 
-def _dump_built_in(state: Any) -> bytes | None:
+def _dump_built_in(
+    state: Any, head: bytes = _BUILT_IN_HEAD, tail: bytes = _BUILT_IN_TAIL, memo: Memo | None = None
+) -> bytes | None:
     try:
         pickler = _idle_picklers.pop()
     except IndexError:
@@ -141,7 +145,9 @@ def _dump_built_in(state: Any) -> bytes | None:
         return None
     parts = pickler.parts
     parts[-1] = parts[-1].removesuffix(pickle.STOP)
-    data = b"".join((_BUILT_IN_HEAD, *parts, _BUILT_IN_TAIL))
+    data = b"".join((head, *parts, tail))
+    if memo is not None:
+        memo.update(pickler.memo.copy())
     if len(data) < _REUSED_BYTES:
         parts.clear()
         pickler.clear_memo()
@@ -179,21 +185,26 @@ class StateCodec:
         self._needed_reducers = False
         """Whether the last state did. That decides which pickler runs first, but not the bytes."""
 
-    def encode(self, value: Any, transient: Transient | None = None) -> EncodedState:
+    def encode(
+        self, value: Any, transient: Transient | None = None, memo: Memo | None = None
+    ) -> EncodedState:
         """Encode the state of an instance, without its transient attributes.
+
+        Args:
+            memo: gets the objects of the state, unless all are of built-in types.
 
         Raises:
             SerializationError: a part of the state cannot be pickled.
         """
         if transient is None or not (transient.replaced or transient.shadowing):
-            return self._encode(value, transient.substitutes if transient else {})
+            return self._encode(value, transient.substitutes if transient else {}, memo)
         can_save = partial(self._can_save, value)
         transient.update(value, can_save, has_failed=False)
         try:
-            encoded = self._encode(value, transient.substitutes)
+            encoded = self._encode(value, transient.substitutes, memo)
         except SerializationError:
             transient.update(value, can_save, has_failed=True)
-            encoded = self._encode(value, transient.substitutes)
+            encoded = self._encode(value, transient.substitutes, memo)
         transient.on_saved(value)
         return encoded
 
@@ -207,12 +218,12 @@ class StateCodec:
             return False
         return True
 
-    def _encode(self, value: Any, transient: Mapping[str, Any]) -> EncodedState:
+    def _encode(self, value: Any, transient: Mapping[str, Any], memo: Memo | None) -> EncodedState:
         refs = contained_refs.start()  # __getstate__ may pickle references by itself.
         try:
             reduced = value.__reduce_ex__(5)
             if type(reduced) is not tuple or reduced[0] is not _NEW:
-                return self._dump((value,), None, refs)  # The class has a custom reduction.
+                return self._dump((value,), None, refs, memo=memo)  # It has a custom reduction.
             arguments, (state, items, pairs) = reduced[1][1:], (reduced + (None,) * 3)[2:5]
             if transient:
                 state = _without(state, transient)
@@ -220,7 +231,7 @@ class StateCodec:
             data = _dump_built_in(state) if may_be_built_in and not self._needed_reducers else None
             if data is None:
                 content = (_NewInstance(arguments), state, [*(items or ())], [*(pairs or ())])
-                encoded = self._dump(content, value, refs)
+                encoded = self._dump(content, value, refs, memo=memo)
                 self._needed_reducers = bool(encoded.kinds)
                 if self._needed_reducers or not (
                     may_be_built_in and (data := _dump_built_in(state))
@@ -239,6 +250,7 @@ class StateCodec:
         refs: list[Any],
         bytearrays: Collection[int] = (),
         persistent_id: PersistentIds = None,
+        memo: Memo | None = None,
     ) -> EncodedState:
         install_tensor_reducer()
         file, table, ref_count = io.BytesIO(), aliasing.MemoryTable(bytearrays), len(refs)
@@ -253,7 +265,9 @@ class StateCodec:
             viewed = table.viewed_bytearrays()
             if shared := viewed and viewed & pickler.memo.copy().keys():
                 del refs[ref_count:]
-                return self._dump(content, instance, refs, shared, persistent_id)
+                return self._dump(content, instance, refs, shared, persistent_id, memo)
+        if memo is not None:
+            memo.update(pickler.memo.copy())
         if table.has_hooks and instance is not None:
             self._warn_of_hooks()
         description, regions = table.finish()
@@ -273,12 +287,16 @@ class StateCodec:
             )
 
     def dumps(
-        self, value: Any, instance: Any = None, persistent_id: PersistentIds = None
+        self,
+        value: Any,
+        instance: Any = None,
+        persistent_id: PersistentIds = None,
+        memo: Memo | None = None,
     ) -> EncodedState:
         """Encode any value, or raise SerializationError. `instance` is left out of it."""
         refs = contained_refs.start()
         try:
-            return self._dump(value, instance, refs, (), persistent_id)
+            return self._dump(value, instance, refs, (), persistent_id, memo)
         except Exception as error:
             if instance is not None:  # The search for the member at fault is slow.
                 raise SerializationError(str(error)) from error
@@ -296,6 +314,20 @@ class StateCodec:
             if encoded[:2] != _TAG:
                 return blob.decode(encoded)
             return self._load(encoded, persistent_load)
+
+    def dump_item(self, value: Any, instance: Any = None, memo: Memo | None = None) -> EncodedState:
+        """Do as dumps() does for load_item(). A value of built-in types gets a plain pickle."""
+        is_plain = type(value) in blob.PLAIN
+        data = pickle.dumps(value, 5) if is_plain else _dump_built_in(value, b"", pickle.STOP, memo)
+        return EncodedState([data], len(data)) if data else self.dumps(value, instance, memo=memo)
+
+    def load_item(self, data: bytes) -> Any:
+        return pickle.loads(data) if data[:1] == pickle.PROTO else self.loads(data)
+
+    @staticmethod
+    def is_pickle_of(data: bytes, item: Any) -> bool:
+        """Return True if an item is of built-in types, and dump_item() gives these bytes."""
+        return data[:1] == pickle.PROTO and _dump_built_in(item, b"", pickle.STOP) == data
 
     def decode(self, encoded: bytes | memoryview) -> Any:
         """Return an instance of this codec's class with the state that encode() has saved.

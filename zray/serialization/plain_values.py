@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping, MutableSequence
 from datetime import UTC, datetime, timedelta, timezone
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
@@ -70,6 +70,8 @@ class _PlainPickler(pickle.Pickler):
         for base, reduce in _REDUCERS.items():
             if isinstance(value, base):
                 return reduce(value)
+        if _package_of(kind) == "zray" and isinstance(value, (MutableSequence, MutableMapping)):
+            return value.__reduce__()  # A stored collection is sent as a list or a dict.
         if _package_of(kind) == "numpy":
             numpy = sys.modules["numpy"]
             if isinstance(value, (numpy.generic, numpy.dtype)):

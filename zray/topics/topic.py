@@ -17,6 +17,7 @@ from zray.groups.fan_out import observe, session
 from zray.journal.journal_reader import SubscriptionChange
 from zray.options.timeout import seconds
 from zray.protocol.limits import TOPIC_BACKLOG_MAX
+from zray.protocol.method_names import REQUEST, options_of
 from zray.protocol.packing import packb
 from zray.protocol.sizes import check_option_size
 from zray.protocol.specs import is_anonymous
@@ -103,6 +104,9 @@ class Topic:
             raise errors.OptionTypeError(
                 f"conflate={conflate!r}: it must be True or False", option="conflate"
             )
+        if REQUEST in options_of(method._call_name):
+            text = "a subscription takes no request_id, because all its messages would share it"
+            raise errors.OptionError(text, option="request_id")
         execution, route = global_state.execution(), method._route
         is_own = execution is not None and execution.info.actor_id == route.actor
         is_journaled = route.is_journaled or bool(
@@ -175,6 +179,8 @@ class Topic:
         """Return change(), which a replay or a retry of the caller does not call again."""
         runtime = global_state.runtime()
         recorder = runtime.hooks.recorder
+        if runtime.hooks.turns is not None:
+            runtime.hooks.turns.before_effect(label)
         if method._key is None or recorder is None or runtime.hooks.turns is None:
             return observe(runtime, label, change)
         # The asyncio tasks of a key wait for shards concurrently, so their records have no order.
@@ -196,7 +202,9 @@ class Topic:
         """
         if type(key) is not str:
             _checked_key("key", key)
-        publisher = Publisher.of(session())
+        if (turns := (runtime := session()).hooks.turns) is not None:
+            turns.before_effect("publish")
+        publisher = Publisher.of(runtime)
         publisher.publish(publisher.subscriptions((self.name, self.namespace)), key, value)
 
     def flush(self, timeout: float | None = None) -> bool:

@@ -13,7 +13,7 @@ from tests.zray.gateway.world import World
 from zray import errors
 from zray.gateway.calls import Gateway
 from zray.gateway.clients import WINDOW_MIN
-from zray.gateway.exports import Exports, split_timeout
+from zray.gateway.exports import Exports, split_options
 from zray.protocol.limits import GATEWAY_BUFFERS_MAX, GATEWAY_STALL_S, GATEWAY_UNREAD_BYTES_MAX
 
 TEA, RICE = b"tea's client", b"rice's client"
@@ -541,4 +541,4 @@ def test_a_cut_name_and_a_cut_message_end_with_an_ellipsis(world: World):
 
 
 def test_a_long_timeout_is_parsed_whole():
-    assert split_timeout(b"a.b?timeout=" + b"0" * 100 + b"5") == (b"a.b", 5)
+    assert split_options(b"a.b?timeout=" + b"0" * 100 + b"5") == (b"a.b", (5, None))

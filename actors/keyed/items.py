@@ -1,0 +1,287 @@
+"""The rows of the items of stored collections (zray/stored_collections.py).
+
+The state of a key has only the id and the bounds of each collection. At the end of a turn, the
+cached cells are pickled, and those that differ from their rows are written with the state. An
+undone turn loses its cache with its activation. A collection that has left the state is deleted in
+the background (deletions.py).
+
+Separate pickles would part what Python shares. So an item stays *inline*, in the state's own
+pickle, for as long as it shares a mutable object with the state or with another item. The same
+holds if it has a collection or a counted reference, for which only the state has the bookkeeping.
+
+A read-only method may wait while its key commits. It reads a snapshot, because each write first
+copies the old row for it (an undo log).
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Collection, Iterator
+from functools import lru_cache, partial
+from itertools import islice
+from types import BuiltinFunctionType, FunctionType, MethodType
+from typing import Any, NamedTuple
+
+from zray import errors
+from zray.protocol import knobs, version
+from zray.serialization.instance_state import EncodedState, Memo
+from zray.serialization.module_sources import is_users_class
+from zray.stored_collections import Cell, StoredCollection, saving
+
+from ..method_warnings import warn_once
+from ..recovery.step_parts import held_elsewhere
+from ..recovery.step_values import is_atom
+from .database import ITEM
+from .deletions import Deletions
+from .item_reader import ItemReader, UndoLog, bytes_of
+from .shard_store import ShardStore
+from .turn import ActiveKey
+
+_SINCE = 7
+"""The cluster version that stored collections need."""
+_ID_BYTES = 8
+_KEPT_WARNING = knobs.counts(100)
+"""A key warns if more items than this stay in memory between its calls."""
+_FROZEN = (tuple, frozenset, FunctionType, BuiltinFunctionType, MethodType)
+_SCALARS = frozenset((str, bytes, tuple))
+
+
+class _Item(NamedTuple):
+    """A cached cell at the end of a turn."""
+
+    collection: StoredCollection
+    cell: Cell
+    data: bytes
+    parts: Collection[int]
+    """The id() of each mutable object in it."""
+
+
+class Items:
+    """The collections of one shard."""
+
+    def __init__(self, store: ShardStore, deletions: Deletions) -> None:
+        self.store, self.deletions = store, deletions
+        self.is_used = store.has_rows(ITEM)
+        """False spares the shards of all other classes some work."""
+        self.undo_logs: dict[bytes, dict[KeyItems, UndoLog]] = {}
+        """Those of the running read-only methods, by the prefix of a collection."""
+        deletions.delete_item = self.write
+
+    def write(self, prefix: bytes, cell: bytes, data: bytes | None = None) -> None:
+        if prefix in self.undo_logs:
+            old = self.store.read(prefix + cell)
+            for log in self.undo_logs[prefix].values():
+                log.setdefault(cell, old)
+        self.store.put(prefix + cell, data)
+
+    def decode(self, key: ActiveKey, state: bytes) -> Any:
+        """Return the instance of a key, whose collections read its rows."""
+        key.items = items = KeyItems(self, key)
+        try:
+            return items.load(state)
+        finally:
+            if not items.ids:
+                key.items = None
+
+    def encode(self, key: ActiveKey) -> EncodedState:
+        """Pickle the state of a key, and prepare the rows that KeyItems.save() writes."""
+        found: dict[int, StoredCollection] = {}
+        memo: Memo | None = {} if self.is_used else None
+        token = saving.set(partial(_on_pickled, found, {}))
+        try:
+            encoded = self.store.codec.encode(key.value, key.transient, memo)
+            if not found and key.items is None:
+                return encoded
+            if memo is None:
+                self.is_used = True
+                return self.encode(key)
+            key.items = key.items or KeyItems(self, key)
+            if inline := key.items.prepare(found, memo):
+                saving.set(partial(_on_pickled, found, inline))
+                encoded = self.store.codec.encode(key.value, key.transient)
+            return encoded
+        finally:
+            saving.reset(token)
+
+    def delete_all(self, key: ActiveKey) -> None:
+        """Delete the collections of a key, which need not be in memory (a skip scan)."""
+        prefix, start = ITEM + key.slot, b""
+        while self.is_used and (first := next(self.store.scan(prefix, start), None)):
+            self.deletions.add_collection(prefix + (collection := first[0][:_ID_BYTES]))
+            start = collection + b"\xff"
+
+
+def _on_pickled(
+    found: dict[int, StoredCollection],
+    inline: dict[int, dict[Cell, Any]],
+    collection: StoredCollection,
+) -> dict[Cell, Any]:
+    found[id(collection)] = collection
+    # The id is random, so that no collection finds the rows of an earlier one.
+    collection._id = collection._id or os.urandom(_ID_BYTES)
+    return inline.get(id(collection), {})
+
+
+class KeyItems(ItemReader):
+    """The collections of one activation, or of the copy for one read-only call."""
+
+    def __init__(self, shard: Items, key: ActiveKey) -> None:
+        super().__init__(shard.store, key.packed)
+        self._shard, self._key = shard, key
+        self._items: list[_Item] = []
+        self._inline: dict[int, dict[Cell, Any]] = {}
+        self._writes: list[tuple[bytes, Cell, bytes | None]] = []
+
+    def on_loaded(self, collection: StoredCollection, /) -> None:
+        super().on_loaded(collection)
+        self._shard.is_used = True
+        if self._key.is_copy:
+            logs = self._shard.undo_logs.setdefault(self.prefix + collection._id, {})
+            logs[self] = self.ids[collection._id]
+
+    # -- At the end of a turn --------------------------------------------------------------------
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._writes)
+
+    def prepare(
+        self, found: dict[int, StoredCollection], state: Memo
+    ) -> dict[int, dict[Cell, Any]]:
+        """Pickle the cached cells, and return the inline ones by the id() of their collection.
+
+        Args:
+            found: the collections in the state. Those in its items are added.
+            state: the objects in the rest of the state.
+        """
+        instance, store = self._key.value, self._shard.store
+        items = self._items = []
+        inline = self._inline = {}
+        owners: dict[int, tuple[_Item, Any]] = {}
+        memos = []  # They keep the ids of temporary objects in use.
+        for collection in self._each_of(found):
+            for cell, value in [*collection._cache.items()]:
+                encoded = store.codec.dump_item(value, instance, memo := Memo())
+                parts = _mutable_parts(memo) if memo else {}
+                items.append(item := _Item(collection, cell, b"".join(encoded.parts), (*parts,)))
+                is_inline = id(instance) in memo or (
+                    bool(encoded.kinds)
+                    and (
+                        any(issubclass(each, StoredCollection) for each in encoded.kinds)
+                        or any(map(store.refs.needs, encoded.refs))
+                    )
+                )
+                for part in parts:
+                    first, its_value = owners.setdefault(part, (item, value))
+                    if first is not item:
+                        inline.setdefault(id(first.collection), {})[first.cell] = its_value
+                    is_inline |= first is not item or part in state
+                if is_inline:
+                    inline.setdefault(id(collection), {})[cell] = value
+                memos.append(parts)
+        self.collections = [*found.values()]
+        self._writes = [
+            (each._id, cell, None) for each in self.collections for cell in each._deleted
+        ]
+        self._writes += (
+            (collection._id, cell, data)
+            for collection, cell, data, _parts in items
+            if collection._loaded.get(cell) != data and cell not in inline.get(id(collection), ())
+        )
+        return inline
+
+    def _each_of(self, found: dict[int, StoredCollection]) -> Iterator[StoredCollection]:
+        """Yield the collections of a growing table, and check that this key may save them."""
+        count = 0
+        while count < len(found):
+            for collection in [*islice(found.values(), count, None)]:
+                count += 1
+                if (rows := collection._rows) is None:
+                    if refusal := version.missing_for(f"a {type(collection).__name__}", _SINCE):
+                        raise errors.SerializationError(refusal)
+                elif rows is not self:
+                    text = f"a stored collection belongs to {rows.label}: assign a copy() of it"
+                    raise errors.SerializationError(text)
+                elif collection._id not in self.ids:
+                    raise errors.SerializationError(self.why_ended())
+                yield collection
+
+    def save(self, *, may_have_holders: bool) -> None:
+        """Write the prepared rows, and empty the caches.
+
+        Args:
+            may_have_holders: an asyncio task or a transient attribute may still change an item.
+        """
+        shard, ids = self._shard, {each._id for each in self.collections}
+        for collection_id, cell, data in self._writes:
+            shard.write(self.prefix + collection_id, bytes_of(cell), data)
+        for dropped in self.ids.keys() - ids:
+            shard.deletions.add_collection(self.prefix + dropped)
+        shard.deletions.keep_pace(len(self._writes))
+        if ids != self.ids.keys():
+            self.ids = {each: {} for each in ids}
+        inline, self._inline = self._inline, {}
+        mutable = [
+            each
+            for each in (self._items if may_have_holders else ())
+            if each.parts and each.cell not in inline.get(id(each.collection), ())
+        ]
+        values = [each.collection._cache.get(each.cell) for each in mutable]
+        for collection in self.collections:
+            collection._rows, collection._cache = self, {**inline.get(id(collection), {})}
+            collection._loaded, collection._deleted = {}, set()
+        if mutable:
+            self._keep_held(mutable, values)
+        if sum(len(each._cache) for each in self.collections) > _KEPT_WARNING:
+            self._warn_of_kept()
+        self.collections, self._items, self._writes = [], [], []
+
+    def _keep_held(self, items: list[_Item], values: list[Any]) -> None:
+        held = held_elsewhere(values, (), self._key.value)
+        for item, value in zip(items, values, strict=True) if held.has_holder else ():
+            if not held.parts.keys().isdisjoint(item.parts):
+                item.collection._cache[item.cell] = value
+                item.collection._loaded[item.cell] = item.data
+
+    def _warn_of_kept(self) -> None:
+        knobs.reached("_KEPT_WARNING")
+        warn_once(
+            f"over {_KEPT_WARNING} items of a stored collection of"
+            f" {self._shard.store.instance_class.__name__} are pickled after each call, as those of"
+            " a plain list are. Each shares a mutable object with something else, or has an"
+            " ObjectRef, a timer or another stored collection. Store copies and plain values"
+        )
+
+    def close(self) -> None:
+        """End the collections, because the instance leaves memory."""
+        logs = self._shard.undo_logs
+        for prefix in map(self.prefix.__add__, self.ids) if self._key.is_copy else ():
+            del logs[prefix][self]
+            if not logs[prefix]:
+                del logs[prefix]
+        self.ids, self.collections, self._items, self._inline, self._writes = {}, [], [], {}, []
+
+
+def _mutable_parts(memo: Memo) -> dict[int, Any]:
+    parts = {key: each for key, (_index, each) in memo.items() if type(each) not in _SCALARS}
+    for key, each in [*parts.items()]:
+        if (is_mutable := _is_mutable_kind(type(each))) is not True:
+            parts.pop(key, None)
+            if is_mutable is False:
+                parts.pop(id(getattr(each, "__dict__", None)), None)
+    return parts
+
+
+def _is_mutable(kind: Any) -> bool | None:
+    """Return None for a library's object that may be a singleton. Its __dict__ then decides."""
+    options = getattr(kind, "__dataclass_params__", None)
+    if is_atom(kind) or issubclass(kind, _FROZEN) or (options is not None and options.frozen):
+        return False
+    tensor = getattr(sys.modules.get("torch"), "Tensor", ())
+    if kind.__hash__ is None or is_users_class(kind) or issubclass(kind, tensor):
+        return True
+    return None if kind.__hash__ is object.__hash__ else False
+
+
+_is_mutable_kind: Callable[[Any], bool | None] = lru_cache(knobs.memoized(256))(_is_mutable)
