@@ -11,8 +11,8 @@ commits when it has nothing left to start, before a turn that Commits (recovery/
 wait for, and before a running turn sends a task or an item. The error of a call that never starts
 depends on no state, so it waits for no commit. If a turn blocks, the CommitWatchdog commits.
 
-A read-only call skips that mailbox. It gets a *copy* of its key, with the stored state, which is
-never saved. A call without a key is one of zray's own, and runs as in any journaled actor.
+A read-only call skips its key's mailbox. It gets a *copy* of the key, with the stored state, which
+is never saved. A call without a key is one of zray's own, and runs as in any journaled actor.
 """
 
 from __future__ import annotations
@@ -479,16 +479,7 @@ class ShardExecutor:
             may_repeat = is_new and target.idempotency_key and key and key.is_busy
             has_run = may_repeat and self.parts.deduplicator.has_run(call)
             if is_new and key is not None and not has_run:
-                if name == KILL_KEY:
-                    self._kill(key, call)
-                if key.mailbox is self.queue.no_mailbox:
-                    spares = self.queue.spare_mailboxes
-                    key.mailbox = spares.pop() if spares else self._new_mailbox()
-                key.mailbox.put([call])
-                self.queue.on_call(key, call)
-                if target.is_awaited or self.queue.interleaving.waits or key.is_copy:
-                    self.queue.mark_if_awaited(key, call)
-                    self.queue.urgent[key] = None
+                self._enqueue(key, call, target)
         if not is_new:
             self._on_duplicate(call)
         elif has_run:
@@ -503,6 +494,18 @@ class ShardExecutor:
         elif self.parts.replies.recovered:
             self.parts.replies.on_new_call(call)
         return True
+
+    def _enqueue(self, key: ActiveKey, call: ActorCall, target: CallTarget) -> None:
+        if target.name == KILL_KEY:
+            self._kill(key, call)
+        if key.mailbox is self.queue.no_mailbox:
+            spares = self.queue.spare_mailboxes
+            key.mailbox = spares.pop() if spares else self._new_mailbox()
+        key.mailbox.put([call])
+        self.queue.on_call(key, call)
+        if target.is_awaited or self.queue.interleaving.waits or key.is_copy:
+            self.queue.mark_if_awaited(key, call)
+            self.queue.urgent[key] = None
 
     def _route_unkeyed(self, call: ActorCall, name: str) -> None:
         action = partial(self.run_unkeyed, call)

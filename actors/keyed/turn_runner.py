@@ -47,7 +47,7 @@ from .open_calls import OpenCalls, open_row
 from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .timers import END, FIRE, KeyTimers
-from .turn import REACTIVATE, RESTARTS, Activation, Turn, current_activation
+from .turn import REACTIVATE, RESTARTS, Activation, Effects, Turn, current_activation
 from .turn_hooks import TurnHooks
 
 _ANSWERED_MIN = 64
@@ -229,41 +229,39 @@ class TurnRunner:
         is_plain = (
             turn.local is None and call.returns != BATCHED and not turn.target.idempotency_key
         )
-        is_admitted = (is_plain and not self._parts.attempts.earlier) or self._admit(turn)
-        if is_admitted and key.is_copy:
-            self._read(turn)
-            if self._hub.is_closed or self._context.exiting is not None:
-                return
-        elif is_admitted:
-            encoded = self._execute(turn)
-            if turn.end is not None or encoded is None:
+        if (is_plain and not self._parts.attempts.earlier) or self._admit(turn):
+            if key.is_copy:
+                self._read(turn)
+                encoded = None
+            elif (encoded := self._execute(turn)) is None or turn.end is not None:
                 self._shut_down(turn, is_undone=encoded is None and not turn.deletes)
             if self._hub.is_closed or self._context.exiting is not None:
                 return  # The end of the worker has cancelled the turn.
             # Nothing waits from here to _finish(), so a checkpoint has all of it or none.
             if call.items is not None and self._may_run_again(turn, encoded):
                 call.items = None
-            if encoded is None and (effects := turn.effects) is not None and not turn.deletes:
-                left = sum(number not in effects.held for _target, number in effects.numbers)
-                steps = 0
-                if turn.attempts is not None:
-                    steps = turn.attempts.running.count_steps()
-                    left = max(0, left - turn.attempts.running.count_queries())
-                warn_of_standing_calls(turn.running.name, left, steps)
+            if encoded is None and turn.effects is not None and not turn.deletes:
+                self._warn_of_standing_calls(turn, turn.effects)
             self._apply(turn, encoded)
-        turn.may_park = False
-        if is_admitted and turn.is_deduplicated:
-            self._deduplicator.record(call, turn.replies, self._commits.completed + 1)
+            turn.may_park = False
+            if turn.is_deduplicated:
+                self._deduplicator.record(call, turn.replies, self._commits.completed + 1)
         self._finish(turn)
         self._queue.on_finished(key, turn)
 
     def _read(self, turn: Turn) -> None:
-        """Run a read-only method on a copy of the stored state, and drop that copy."""
+        """Run a read-only method on a copy of the stored state. Its turn is then undone."""
         turn.activation.is_read_only = True
         self._calls.execute(self._methods, turn.call, turn.running)
-        self._watchdog.reclaim()
         turn.end = None  # An exit has ended only the copy.
-        self._activations.unload(turn.key)
+
+    def _warn_of_standing_calls(self, turn: Turn, effects: Effects) -> None:
+        left = sum(number not in effects.held for _target, number in effects.numbers)
+        steps = 0
+        if turn.attempts is not None:
+            steps = turn.attempts.running.count_steps()
+            left = max(0, left - turn.attempts.running.count_queries())
+        warn_of_standing_calls(turn.running.name, left, steps)
 
     def _admit(self, turn: Turn) -> bool:
         """Return False, with the replies, for a call that has already run or that must not."""

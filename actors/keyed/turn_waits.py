@@ -237,7 +237,10 @@ class TurnWaits:
 
     def _open_if_due(self) -> bool:
         waits = self.interleaving.waits.copy()
-        holds_up_others = self._has_other_work({turn.key.packed for turn in waits})
+        # A read-only method may be waiting for the very turn whose wait it has interrupted.
+        holds_up_others = self._has_other_work({x.key.packed for x in waits}) or (
+            any(each.key.is_copy for each in waits) and bool(self._fibers.gated)
+        )
         with self._runtime.lock:
             turn = self.interleaving.check(time.monotonic(), holds_up_others=holds_up_others)
         if turn is None:

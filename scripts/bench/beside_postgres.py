@@ -24,9 +24,9 @@ one machine and `survives="node"`. PostgreSQL has its default settings and no re
 reaches it over a unix socket with 16 connections. Each system syncs a write before it replies.
 
 A transfer is one transaction in PostgreSQL. In zray the payer commits its debit together with a
-one-way call, and the payee commits the credit afterwards. A history is a list in one key, which
-the shard pickles whole, so
-[keep a long history in several keys](../../guides/keyed-actors.md#keep-a-long-history).
+one-way call, and the payee commits the credit afterwards. A history is
+[a StoredList](../../guides/keyed-actors.md#keep-a-long-history), which an account gets with its
+first message.
 
 The keys are limited by the Python interpreter, in the caller and in the shards, and no single
 function dominates their profile. About eight writes share a sync.
@@ -45,7 +45,7 @@ Message = dict[str, Any]
 class Account:
     def __init__(self, _key: int) -> None:
         self.balance = 0
-        self.history: list[Message] = []
+        self.history: zray.StoredList[Message] | None = None
 
     def add(self, amount: int) -> int:
         self.balance += amount
@@ -59,6 +59,7 @@ class Account:
         payee.add.remote(1)
 
     def append(self, messages: list[Message]) -> None:
+        self.history = self.history or zray.StoredList()
         self.history += messages
 
 

@@ -35,7 +35,7 @@ SUBJECTS = (
         "Failures and recovery",
         (
             *("recovery", "journals", "durable", "many_journals", "lineage_log", "detection"),
-            *("coming_and_going", "beside_postgres"),
+            *("coming_and_going", "beside_postgres", "histories", "large_shard"),
         ),
     ),
     Subject(

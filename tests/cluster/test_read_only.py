@@ -69,6 +69,10 @@ class Trip:
         return self.state, self.log[:], zray.get_runtime_context().progress
 
     @read_only
+    def outcome_of(self, refs):
+        return zray.get(refs[0])
+
+    @read_only
     def scribble(self):
         self.set("scribbled")
 
@@ -165,6 +169,17 @@ def test_a_read_creates_no_key_and_changes_nothing(trips):
 
 def test_a_key_may_wait_for_its_own_read(trips):
     assert get(trips["a"].ask.remote(trips["a"])) == ("new", [], None)
+
+
+@pytest.mark.slow
+def test_a_read_may_wait_for_the_running_call_of_its_key(node):
+    trips = zray.KeyedActors(Trip, name="awaited", shards=1)
+    gate, booking = begin_booking(trips["a"])
+    read = trips["a"].outcome_of.remote([booking])
+    get(trips["a"].status.remote())
+    gate.open.remote()
+    assert get(read) is None
+    trips.close()
 
 
 def test_a_task_and_its_pipelined_reads_get_their_answers(trips):

@@ -215,6 +215,21 @@ def test_a_collection_serves_only_its_key_and_only_while_it_is_in_the_state(key)
         key(lambda self: Chat.leaked[0])
 
 
+def test_a_start_hook_may_create_a_collection_in_place_of_none(node):
+    class Late(Chat):
+        def __init__(self, name):
+            self.log = None
+
+        def __zray_start__(self):
+            self.log = self.log or zray.StoredList()
+
+    key = Key(zray.KeyedActors(Late, name="late", shards=1))
+    key(append, 1)
+    key.reload()
+    assert key(lambda self: self.log) == [1]
+    key.chats.close()
+
+
 def test_a_new_key_finds_nothing_of_a_deleted_one(key):
     key.do("self.users['ann'] = 1")
     key.chats.delete("a")

@@ -13,7 +13,7 @@ from __future__ import annotations
 import gc
 import logging
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, MutableMapping, MutableSequence
 from functools import cache
 from numbers import Number
 from types import CoroutineType, FunctionType, ModuleType
@@ -62,7 +62,7 @@ class _Replaced:
         if self.earlier is not None:  # A saved wrapper would get another one at each start.
             return is_from_hook and _wraps(value, self.earlier)
         if kind.__module__.startswith("zray."):  # The hook's timers and actors end with it.
-            return is_from_hook
+            return is_from_hook and not isinstance(value, (MutableSequence, MutableMapping))
         is_client = hasattr(kind, "close") and not is_users_class(kind)
         return is_client and kind.__module__ != "_io"
 
