@@ -234,7 +234,7 @@ class Activations:
             key.items.save(may_have_holders=bool(turn.activation.tasks or has_transients))
         if encoded.kinds and not self._has_resources:
             self._has_resources = any(map(_has_reducer, encoded.kinds))
-        if not turn.was_active and key.state and key.state != state:
+        if not turn.was_active and key.state and key.state != state and key.items is None:
             key.state = state if is_reloaded(state, key.state) else key.state
         if encoded.refs or key.stored:
             if not has_ended_timer and self._is_unchanged(key, state, encoded):

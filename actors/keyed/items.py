@@ -99,7 +99,7 @@ class Items:
             key.items = key.items or KeyItems(self, key)
             if inline := key.items.prepare(found, memo):
                 saving.set(partial(_on_pickled, found, inline))
-                encoded = self.store.codec.encode(key.value, key.transient)
+                encoded = self.store.codec.encode(key.value, key.transient, {})
             return encoded
         finally:
             saving.reset(token)

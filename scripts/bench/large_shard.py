@@ -80,7 +80,8 @@ def _measure_size(bench: Bench, cluster: Cluster, megabytes: int) -> Row:
     file_bytes, calls = 0, 0
     while file_bytes < megabytes * 1e6:
         write_s((calls := calls + 1) % _KEYS, _ITEMS_PER_CALL)
-        file_bytes = sum(each.stat().st_size for each in Path(node.address).rglob("*.keys"))
+        (database,) = Path(node.directory).rglob("*.keys")
+        file_bytes = database.stat().st_size
     os.sync()
     row: Row = {"file MB": file_bytes / 1e6, "items": calls * _ITEMS_PER_CALL}
     started_at = time.perf_counter()
@@ -88,7 +89,9 @@ def _measure_size(bench: Bench, cluster: Cluster, megabytes: int) -> Row:
     write_s()
     row["start"] = time.perf_counter() - started_at
     backup, started_at = bench.folder / "shard.backup", time.perf_counter()
-    pause_s = longest_write_s([COMMAND, "gcs", "backup", str(backup), "--dir", cluster.address])
+    pause_s = longest_write_s(
+        [COMMAND, "gcs", "backup", str(backup), "--dir", cluster.nodes[0].directory]
+    )
     row["backup"], row["pause"] = time.perf_counter() - started_at, pause_s
     backup.unlink()
     started_at = time.perf_counter()

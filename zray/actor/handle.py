@@ -276,10 +276,24 @@ class ActorMethod(CalledWithOptions):
 
     def options(self, **options: Any) -> ActorMethod:
         """Return a copy of this method whose calls use other options."""
+        if (request_id := options.get("request_id")) is not None:
+            del options["request_id"]  # Each call has another one, which would defeat the cache.
+            return (self.options(**options) if options else self)._with_request_id(request_id)
         key, latest = key_of(options), self._latest
         if key is None or latest is None or latest[0] != key:
             latest = self._latest = key, self._with_options(options)
         return latest[1]
+
+    def _with_request_id(self, request_id: Any) -> ActorMethod:
+        if not (type(request_id) is str and 0 < len(request_id) < 256 and request_id.isascii()):
+            request_id = MethodOptions.parse({"request_id": request_id}).request_id
+        every_s = self._schedule[1] if self._schedule else None
+        check_request_id(self._name, self._key is not None, self._returns, every_s)
+        method = self._moved(self._runtime, self._ref, self._route)
+        method._call_name = method_names.with_options(
+            self._call_name, {method_names.REQUEST: request_id}
+        )
+        return method
 
     def _with_options(self, options: dict[str, Any]) -> ActorMethod:
         parsed = MethodOptions.parse(options)
@@ -318,8 +332,6 @@ class ActorMethod(CalledWithOptions):
             overrides["retries"] = retries
         if parsed.any_attempt is not None:
             overrides["any attempt"] = parsed.any_attempt
-        if parsed.request_id is not None:
-            overrides[method_names.REQUEST] = parsed.request_id
         if method_names.REQUEST in overrides:
             check_request_id(self._name, "key" in overrides, returns, every_s=schedule[1])
         return ActorMethod(

@@ -50,6 +50,7 @@ from .start_hook import START_HOOK, UNSET, Transient
 _TAG, _TAG_1 = b"S2", b"S1"
 REDUCE_STORED = "_reduce_stored"
 """The method with which one of zray's own types replaces __reduce__ in stored values."""
+_STORED = "zray.stored_collections"
 PersistentIds = Callable[[Any], Any] | None
 """The hook of pickle that replaces an object with an id, or the one that loads such an id."""
 Memo = dict[int, tuple[int, Any]]
@@ -122,8 +123,13 @@ class _BuiltInPickler(pickle.Pickler):
         self.parts: list[bytes] = []
         file: Any = SimpleNamespace(write=self.parts.append)
         super().__init__(file, 5)
+        self.takes_collections = False
+        """Whether a stored collection counts as built in, because only its header is pickled."""
 
-    def reducer_override(self, _value: Any) -> Any:
+    def reducer_override(self, value: Any) -> Any:
+        kind = value if issubclass(type(value), type) else type(value)
+        if self.takes_collections and kind.__module__ == _STORED and REDUCE_STORED in vars(kind):
+            return NotImplemented if kind is value else getattr(value, REDUCE_STORED)()
         raise _NotBuiltInError
 
 
@@ -132,20 +138,23 @@ _REUSED_BYTES = 1024
 """The memo of a pickler never shrinks, so one that has written more is slower than a new one."""
 
 
-def _dump_built_in(
-    state: Any, head: bytes = _BUILT_IN_HEAD, tail: bytes = _BUILT_IN_TAIL, memo: Memo | None = None
-) -> bytes | None:
+def _dump_built_in(state: Any, memo: Memo | None = None, *, is_item: bool = False) -> bytes | None:
+    """Return None if a value needs a reducer. The state of a key comes with a memo."""
     try:
         pickler = _idle_picklers.pop()
     except IndexError:
         pickler = _BuiltInPickler()
+    pickler.takes_collections = memo is not None and not is_item
     try:
         pickler.dump(state)
     except (_NotBuiltInError, RecursionError):
         return None
     parts = pickler.parts
-    parts[-1] = parts[-1].removesuffix(pickle.STOP)
-    data = b"".join((head, *parts, tail))
+    if is_item:
+        data = b"".join(parts)
+    else:
+        parts[-1] = parts[-1].removesuffix(pickle.STOP)
+        data = b"".join((_BUILT_IN_HEAD, *parts, _BUILT_IN_TAIL))
     if memo is not None:
         memo.update(pickler.memo.copy())
     if len(data) < _REUSED_BYTES:
@@ -191,7 +200,7 @@ class StateCodec:
         """Encode the state of an instance, without its transient attributes.
 
         Args:
-            memo: gets the objects of the state, unless all are of built-in types.
+            memo: gets the objects of the state. A shard passes it if keys have stored collections.
 
         Raises:
             SerializationError: a part of the state cannot be pickled.
@@ -228,13 +237,14 @@ class StateCodec:
             if transient:
                 state = _without(state, transient)
             may_be_built_in = not (arguments or items or pairs)
-            data = _dump_built_in(state) if may_be_built_in and not self._needed_reducers else None
+            is_likely = may_be_built_in and (memo is not None or not self._needed_reducers)
+            data = _dump_built_in(state, memo) if is_likely else None
             if data is None:
                 content = (_NewInstance(arguments), state, [*(items or ())], [*(pairs or ())])
                 encoded = self._dump(content, value, refs, memo=memo)
                 self._needed_reducers = bool(encoded.kinds)
                 if self._needed_reducers or not (
-                    may_be_built_in and (data := _dump_built_in(state))
+                    may_be_built_in and (data := _dump_built_in(state, memo))
                 ):
                     return encoded
             return EncodedState([data], len(data), (*refs,))
@@ -318,7 +328,7 @@ class StateCodec:
     def dump_item(self, value: Any, instance: Any = None, memo: Memo | None = None) -> EncodedState:
         """Do as dumps() does for load_item(). A value of built-in types gets a plain pickle."""
         is_plain = type(value) in blob.PLAIN
-        data = pickle.dumps(value, 5) if is_plain else _dump_built_in(value, b"", pickle.STOP, memo)
+        data = pickle.dumps(value, 5) if is_plain else _dump_built_in(value, memo, is_item=True)
         return EncodedState([data], len(data)) if data else self.dumps(value, instance, memo=memo)
 
     def load_item(self, data: bytes) -> Any:
@@ -327,7 +337,7 @@ class StateCodec:
     @staticmethod
     def is_pickle_of(data: bytes, item: Any) -> bool:
         """Return True if an item is of built-in types, and dump_item() gives these bytes."""
-        return data[:1] == pickle.PROTO and _dump_built_in(item, b"", pickle.STOP) == data
+        return data[:1] == pickle.PROTO and _dump_built_in(item, is_item=True) == data
 
     def decode(self, encoded: bytes | memoryview) -> Any:
         """Return an instance of this codec's class with the state that encode() has saved.
