@@ -119,6 +119,8 @@ def split_options(target: bytes) -> tuple[bytes, CallOptions]:
 
 
 def _request_id(text: bytes) -> str:
+    if _QUERY.search(text):  # The call would otherwise lose its deadline without notice.
+        raise OptionError("request_id has a second ?: join the options with &", option="request_id")
     try:
         if request_id := unquote_to_bytes(text).decode():
             return request_id
