@@ -127,24 +127,35 @@ class ActorKeywords(PlacedKeywords, total=False):
 class RemoteKeywords(TaskKeywords, ActorKeywords, total=False):
     """The options of `remote(...)`, which may be applied to a function or to a class."""
 
-class MethodKeywords(TypedDict, total=False):
-    """The options of actor methods, except num_returns."""
+class _SharedMethodKeywords(TypedDict, total=False):
+    """The options that a method and a single call share, except num_returns."""
 
     name: str | None
     retry_exceptions: Retried | None
     max_task_retries: int | None
     concurrency_group: str | None
     timeout: float | None
-    after: float | None
-    every: float | None
+    any_attempt: bool | None
+    _generator_backpressure_num_objects: int | None
+
+class DeclaredKeywords(_SharedMethodKeywords, total=False):
+    """The options of `@method(...)`."""
+
     batch_size: int | None
     batch_wait: float | None
     stall_timeout: float | None
     may_block: bool | None
     read_only: bool | None
+
+class CallKeywords(_SharedMethodKeywords, total=False):
+    """The options of `handle.method.options(...)`."""
+
+    after: float | None
+    every: float | None
     request_id: str | None
-    any_attempt: bool | None
-    _generator_backpressure_num_objects: int | None
+
+class MethodKeywords(DeclaredKeywords, CallKeywords, total=False):
+    """All options of actor methods, except num_returns."""
 
 # -------------------------------------------------------------------------------- remote callables
 
@@ -276,11 +287,11 @@ class ActorMethod(Generic[P, R, V]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
     def options(
-        self, *, num_returns: OneReturn = None, **options: Unpack[MethodKeywords]
+        self, *, num_returns: OneReturn = None, **options: Unpack[CallKeywords]
     ) -> ActorMethod[P, R, V]: ...
     @overload
     def options(
-        self, *, num_returns: int, **options: Unpack[MethodKeywords]
+        self, *, num_returns: int, **options: Unpack[CallKeywords]
     ) -> ActorMethod[P, R, list[ObjectRef[Any]]]: ...
 
 class ActorClass(Generic[CallableT_co]):
@@ -453,11 +464,11 @@ def method(
 def method(function: Callable[Concatenate[Any, P], R], /) -> ActorMethod[P, R, ObjectRef[R]]: ...
 @overload
 def method(
-    *, num_returns: OneReturn = None, **options: Unpack[MethodKeywords]
+    *, num_returns: OneReturn = None, **options: Unpack[DeclaredKeywords]
 ) -> MethodDecorator: ...
 @overload
 def method(
-    *, num_returns: int, **options: Unpack[MethodKeywords]
+    *, num_returns: int, **options: Unpack[DeclaredKeywords]
 ) -> SeveralReturnsMethodDecorator: ...
 @overload
 def get(refs: ObjectRef[T], *, timeout: float | None = None, writable: bool = False) -> T: ...

@@ -1,7 +1,15 @@
 """What a type checker must accept, with the types it must find."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterator,
+    MutableMapping,
+    MutableSequence,
+    Sequence,
+)
 from typing import Any, assert_type
 
 import zray
@@ -186,5 +194,48 @@ def read(actor: Decorated) -> int:
 
 
 read(Decorated.remote(1))
+
+
+class Chat:
+    def __init__(self, room: str) -> None:
+        self.lines: zray.StoredList[str] = zray.StoredList()
+        self.counts: zray.StoredDict[str, int] = zray.StoredDict()
+        self.seen = zray.StoredDict[int, list[str]]()
+
+    @zray.method
+    def say(self, user: str, line: str) -> int:
+        zray.set_progress({"user": user})
+        self.lines.append(line)
+        self.lines += [line]
+        self.counts[user] = self.counts.get(user, 0) + 1
+        self.seen.setdefault(1, []).append(user)
+        return len(self.lines)
+
+    @zray.method(read_only=True)
+    def last(self, count: int) -> list[str]:
+        assert_type(zray.get_runtime_context().progress, Any)
+        return self.lines[-count:]
+
+
+def use(chat: Chat) -> None:
+    assert_type(chat.last.remote(10), ObjectRef[list[str]])
+    assert_type(chat.say.options(request_id="r1", timeout=2).remote("a", "b"), ObjectRef[int])
+    assert_type(chat.lines[0], str)
+    assert_type(chat.lines.pop(), str)
+    assert_type([*chat.lines], list[str])
+    assert_type(chat.lines + ["a"], list[str])  # noqa: RUF005
+    assert_type(chat.counts["a"], int)
+    assert_type(chat.counts.get("a"), int | None)
+    assert_type([*chat.counts.items()], list[tuple[str, int]])
+    assert_type([*reversed(chat.counts.values())], list[int])
+    assert_type(chat.counts.copy(), dict[str, int])
+
+
+chats = zray.KeyedActors(Chat, name="chats", request_ttl=3600)
+assert_type(zray.StoredList(numbers), zray.StoredList[ObjectRef[int]])
+assert_type(zray.StoredDict({1: 0.5}), zray.StoredDict[int, float])
+assert_type(zray.StoredDict(tea=0.5), zray.StoredDict[str, float])
+as_sequence: MutableSequence[str] = zray.StoredList(["a"])
+as_mapping: MutableMapping[str, int] = zray.StoredDict([("a", 1)])
 
 make: Callable[[int], ObjectRef[float]] = scale.remote

@@ -79,3 +79,19 @@ Counter.options(max_retries=1)  # error
 number: int = counter.add.remote(1)  # error
 zray.remote(Plain).remote("x")  # error
 zray.remote(Plain).remote(3).read.remote(1)  # error
+
+lines: zray.StoredList[str] = zray.StoredList()
+counts: zray.StoredDict[str, int] = zray.StoredDict()
+lines.append(1)  # error
+lines[0] = 1  # error
+line: str = lines[-10:]  # error
+counts[1] = 1  # error
+counts["a"] = "b"  # error
+counts.update({"a": "b"})  # error
+counter.add.options(request_id=17)  # error
+counter.add.options(read_only=True)  # error
+zray.method(read_only="yes")  # error
+zray.method(request_id="r1")  # error
+zray.KeyedActors(Plain, name="plain", request_ttl="1 day")  # error
+zray.set_progress()  # error
+zray.get_runtime_context().progress = 1  # error
