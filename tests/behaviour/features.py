@@ -7,7 +7,7 @@ import pytest
 
 import zray
 from tests.behaviour import subjects
-from tests.behaviour.kinds import CONCURRENT, HOME, JOURNALED, KEYED, SERVED, get
+from tests.behaviour.kinds import CONCURRENT, HOME, JOURNALED, KEYED, SERVED, UNKEYED, get
 from tests.waiting import wait_until
 from zray import errors
 
@@ -17,11 +17,15 @@ class Feature:
     check: Callable
     options: dict = field(default_factory=dict)
     has_batches: bool = False
+    classes: tuple | None = None
+    """A plain and an async class, in place of the usual ones."""
     ends_incarnation: bool = False
     attach: Callable | None = None
     """Applies the feature to an existing actor. The check finds its result in `case.attached`."""
     refused_by: tuple = ()
     """The kinds and modes for which the creation or `attach` raises."""
+    refusal: str = ""
+    """A part of that error's message, if the feature has an error of its own."""
     limits: dict = field(default_factory=dict)
     """For a kind, what the manual says in place of "yes"."""
 
@@ -247,6 +251,61 @@ def restart_policy(case, actor):
     assert case.rows() == ["before"]
     fails(actor.flaky.options(max_task_retries=0).remote("undone", 1), ConnectionError)
     assert case.rows() == (["before"] if case.mode in JOURNALED else [])
+
+
+_READING = subjects.Reading, subjects.AsyncReading
+
+
+@feature("`read_only`", classes=_READING, refused_by=UNKEYED, refusal="needs KeyedActors")
+def read_only(case, actor):
+    assert get(actor.view.remote()) == ([], None)
+    assert case.keyed.keys() == []
+    get(actor.add.remote("committed"))
+    assert get([actor.view.remote(), actor.view.remote()]) == [(["committed"], None)] * 2
+    assert case.rows() == ["committed"]
+
+
+@feature(
+    "`set_progress`",
+    attach=lambda case: get(case.actor.report.remote("over", [])),
+    refused_by=UNKEYED,
+    refusal="only in the methods of KeyedActors",
+)
+def progress(case, _actor):
+    zray.upgrade(case.keyed, _READING[case.kind == "keyed async"])
+    actor = case.actor = case.keyed["key"]
+    never = actor.add.options(after=600).remote("never")
+    running = actor.report.remote("half", [never])
+    wait_until(lambda: get(actor.view.remote()) == ([], "half"))
+    cancel(never)
+    fails(running, errors.TaskCancelledError)
+    assert get(actor.view.remote()) == ([], None)
+
+
+@feature(
+    "`request_id`",
+    attach=lambda case: case.actor.add.options(request_id="first"),
+    refused_by=UNKEYED,
+    refusal="only the keys of KeyedActors",
+)
+def request_ids(case, actor):
+    assert get([case.attached.remote("a"), case.attached.remote("a")]) == ["a", "a"]
+    fails(case.attached.remote("b"), errors.OptionError)
+    get(actor.add.options(request_id="second").remote("a"))
+    assert case.rows() == ["a", "a"]
+
+
+@feature(
+    "`StoredList` and `StoredDict`",
+    classes=(subjects.Storing, subjects.AsyncStoring),
+    limits=dict.fromkeys(UNKEYED, "in memory"),
+)
+def stored_collections(case, actor):
+    for name in ("ann", "bob", "ann"):
+        get(actor.add.remote(name))
+        users = get(actor.visit.remote(name))
+    assert (type(users), users) == (dict, {"ann": {"count": 2}, "bob": {"count": 1}})
+    assert (type(rows := case.rows()), rows) == (list, ["ann", "bob", "ann"])
 
 
 def _upgrade(case):

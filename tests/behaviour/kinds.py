@@ -49,6 +49,7 @@ KINDS = {
     "served async": Kind("a served object with `async def`", ("none",), is_async=True),
 }
 KEYED = ("keyed", "keyed async")
+UNKEYED = tuple(each for each in KINDS if each not in KEYED)
 SERVED = ("served", "served async")
 CONCURRENT = ("threaded", "async", "shared async", "served async")
 
@@ -65,11 +66,13 @@ class Case(contextlib.ExitStack):
         self.kind, self.mode, self.caller = kind, mode, caller
         self.folder, self.name = folder, uuid.uuid4().hex
 
-    def create(self, options, *, batches):
+    def create(self, options, *, batches, classes=None):
         kind, name = KINDS[self.kind], self.name
         cls = subjects.Async if kind.is_async else subjects.Plain
         if batches or self.kind in SERVED:
             cls = subjects.AsyncBatching if kind.is_async else subjects.Batching
+        if classes is not None:
+            cls = classes[kind.is_async]
         options = {**kind.options, **MODES[self.mode], **options}
         if "durable" in options:
             options["durable"] = str(self.folder / "state")

@@ -41,6 +41,10 @@ class Plain:
     def wait_for(self, refs):
         return zray.get(refs)
 
+    def report(self, progress, refs):
+        zray.set_progress(progress)
+        return zray.get(refs)
+
     def items(self, values):
         for value in values:
             yield Plain.echo(self, value)
@@ -94,6 +98,10 @@ class Async(Plain):
         while not (folder / "open").exists():
             await asyncio.sleep(0.005)
 
+    async def report(self, progress, refs):
+        zray.set_progress(progress)
+        return [await each for each in refs]
+
     async def items(self, values):
         for value in values:
             yield await self.echo(value)
@@ -126,6 +134,33 @@ class AsyncBatching(Async, Batching):
     @zray.method(batch_size=4, batch_wait=1e6)
     async def add_all(self, row):
         return Batching.add_all(self, row)
+
+
+class Reading(Plain):
+    @zray.method(read_only=True)
+    def view(self):
+        self.rows.append("dropped")
+        return self.rows[:-1], zray.get_runtime_context().progress
+
+
+class AsyncReading(Async, Reading):
+    @zray.method(read_only=True)
+    async def view(self):
+        await asyncio.sleep(0)
+        return Reading.view(self)
+
+
+class Storing(Plain):
+    def __init__(self, _key=None):
+        self.rows, self.users = zray.StoredList(), zray.StoredDict()
+
+    def visit(self, name):
+        self.users.setdefault(name, {"count": 0})["count"] += 1
+        return self.users
+
+
+class AsyncStoring(Async, Storing):
+    pass
 
 
 class Upgraded(Plain):

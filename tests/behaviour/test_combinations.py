@@ -8,7 +8,7 @@ import pytest
 
 from tests.behaviour.combinations import all_pairs, product
 from tests.behaviour.features import FEATURES
-from tests.behaviour.kinds import SERVED, Case, get
+from tests.behaviour.kinds import KINDS, SERVED, Case, get
 from zray import errors
 
 pytestmark = pytest.mark.cluster
@@ -30,7 +30,7 @@ def _id_of(combination):
 
 
 def _set_up(case, feature):
-    case.create(feature.options, batches=feature.has_batches)
+    case.create(feature.options, batches=feature.has_batches, classes=feature.classes)
     case.attached = feature.attach and feature.attach(case)
 
 
@@ -43,6 +43,9 @@ def test_it_works_or_is_refused(combination, connect, tmp_path):
             feature.check(case, case.actor)
             # Recovery would hide a crash of the worker from the check.
             assert feature.ends_incarnation or not get(case.actor.was_restarted.remote())
+        elif feature.refusal and case.mode in KINDS[case.kind].modes:
+            with pytest.raises(errors.UserError, match=feature.refusal):
+                _set_up(case, feature)
         elif case.kind in SERVED:  # serve() has no parameters for the options of actors.
             refusal = "unexpected keyword argument|runs in an embedding program"
             with pytest.raises((TypeError, errors.SecurityError), match=refusal):
