@@ -33,4 +33,6 @@ def test_no_money_is_lost_or_doubled(run_folder: Path) -> None:
         checker.round("power_cut")
         checker.round("full_stop", idle_s=1.0)
         assert checker.oracle.counts["booked"] > 100
+        assert checker.oracle.counts["repeated outcomes"] > 0
+        assert checker.oracle.counts["reads"] > 0
     shutil.rmtree(folder)

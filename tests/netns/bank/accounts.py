@@ -33,7 +33,8 @@ GROUPS = ("async_keys", "plain_keys")
 SHARDS = 2
 DOOMED = tuple(f"{group}.doomed" for group in GROUPS)
 """The keys that tellers kill. They receive no credits, because a kill would fail those too."""
-PAYEES = (*(f"{group}.{number}" for number in range(4) for group in GROUPS), *SINGLES)
+KEYS = tuple(f"{group}.{number}" for number in range(4) for group in GROUPS)
+PAYEES = (*KEYS, *SINGLES)
 ACCOUNTS = (*DOOMED, *PAYEES)
 """All accounts. An account waits only for later ones, which prevents deadlocks."""
 LARGE_BYTES = 1 << 14 if os.environ.get(knobs.VALUES_VARIABLE) else 1 << 20
@@ -113,8 +114,8 @@ class _Transfers:
     """The plain methods that all versions share."""
 
     name: str
-    entries: list[Entry]
-    receipts: list[tuple[int, Entry]]
+    entries: zray.StoredList[Entry]
+    receipts: zray.StoredDict[int, Entry]
     _book: Any
     _fee: Any
 
@@ -142,11 +143,6 @@ class _Transfers:
             self._send(transfer, hop + 1, hops, random.randint(1, amount), attachment)
         return entry
 
-    def pay_once(self, transfer: str, *rest: Any) -> Entry:
-        """Do as pay() does, for a teller that repeats its order after each deadline."""
-        booked = [each for each in self.entries if each.transfer == transfer]
-        return booked[0] if booked else self.pay(transfer, *rest)
-
     def credit_frame(self, frame: pd.DataFrame, *rest: Any) -> Entry:
         return self.credit(next(frame.itertuples(index=False, name=None)), *rest)
 
@@ -169,8 +165,9 @@ class _Transfers:
 
     def archive(self, count: int) -> None:
         """Drop the entries that the oracle has, so that the state stays small."""
-        self.entries = [entry for entry in self.entries if entry.number > count]
-        self.receipts = [receipt for receipt in self.receipts if receipt[0] > count]
+        del self.entries[: sum(entry.number <= count for entry in self.entries)]
+        for number in [each for each in self.receipts if each <= count]:
+            del self.receipts[number]
 
     def _send(
         self, transfer: str, hop: int, hops: list[Hop], amount: int, attachment: bytes
@@ -185,7 +182,7 @@ class _Transfers:
             return self._book(transfer, hop, payee, -sum(parts), attachment)
         entry, reply = self._debit(debit, hops, attachment)
         if reply is not None:
-            self.receipts.append((entry.number, zray.get(reply)))
+            self.receipts[entry.number] = zray.get(reply)
         return entry
 
     def _debit(self, debit: Debit, hops: list[Hop], attachment: bytes) -> tuple[Entry, Any]:
@@ -250,12 +247,25 @@ class _AsyncTransfers(_Transfers):
             return task.result()
         entry, reply = self._debit(debit, hops, attachment)
         if reply is not None:
-            self.receipts.append((entry.number, await reply))
+            self.receipts[entry.number] = await reply
         return entry
 
     async def _debit_later(self, debit: Debit, hops: list[Hop], attachment: bytes) -> Entry:
         await asyncio.sleep(0.02)
         return self._debit(debit, hops, attachment)[0]
+
+
+class _Reads:
+    """The read-only method of a key. A single actor cannot have one."""
+
+    count: int
+    entries: zray.StoredList[Entry]
+    _balance: Any
+
+    @zray.method(read_only=True)
+    def view(self) -> tuple[int, int, list[Entry]]:
+        """Return the number of entries, the balance, and the last entries."""
+        return self.count, self._balance(), self.entries[-3:]
 
 
 class _Guest:
@@ -297,14 +307,15 @@ def account_class(actor: str, version: int, *, is_broken: bool = False) -> type:
     tariff = __import__(TARIFF)
     transfers = _AsyncTransfers if actor.startswith("async") else _Transfers
 
-    class Account(transfers, *[_Guest] * (actor in GROUPS)):
+    class Account(transfers, *[_Reads, _Guest] * (actor in GROUPS)):
         def __init__(self, name: str) -> None:
             self.name = name
             self.version, self.stored = version, OPENING_BALANCE + version
             self.ballast = bytes(BALLAST_BYTES.get(name, 0))
             self.count = 0
-            self.entries: list[Entry] = []
-            self.receipts: list[tuple[int, Entry]] = []
+            # In a single actor, these are stored as a plain list and a plain dict.
+            self.entries: zray.StoredList[Entry] = zray.StoredList()
+            self.receipts: zray.StoredDict[int, Entry] = zray.StoredDict()
             self.peers: dict[str, Any] = {}
 
         def __zray_start__(self) -> None:
@@ -320,8 +331,12 @@ def account_class(actor: str, version: int, *, is_broken: bool = False) -> type:
                 raise ValueError("this migration is meant to fail")
 
         def statement(self) -> Statement:
-            balance = self.stored - version
-            return Statement(version, balance, self.count, self.entries[:], self.receipts[:])
+            """This is not read-only, so it also shows that the account's mailbox advances."""
+            receipts = [*self.receipts.items()]
+            return Statement(version, self._balance(), self.count, self.entries[:], receipts)
+
+        def _balance(self) -> int:
+            return self.stored - version
 
         def _fee(self) -> int:
             return version + tariff.FEE
@@ -331,7 +346,7 @@ def account_class(actor: str, version: int, *, is_broken: bool = False) -> type:
         ) -> Entry:
             self.stored += amount
             self.count += 1
-            balance, checksum = self.stored - version, zlib.crc32(attachment)
+            balance, checksum = self._balance(), zlib.crc32(attachment)
             entry = Entry(self.name, self.count, transfer, hop, other, amount, balance, checksum)
             self.entries.append(entry)
             return entry

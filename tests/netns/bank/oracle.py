@@ -28,6 +28,10 @@ class Oracle:
         self._unchecked: set[str] = set()
         self._acknowledged: list[Entry] = []
         """The entries that a teller or a payer has received since the last audit."""
+        self._outcomes: dict[str, Entry | None] = {}
+        """The first outcome of each transfer. None is that of a request that was cut short."""
+        self._reads: list[tuple[str, int, int]] = []
+        """The account, the number of entries and the balance in each read since the last audit."""
 
     def add_log(self, kind: str, *fields: Any) -> None:
         """Record one line of a teller's log."""
@@ -40,12 +44,32 @@ class Oracle:
             entry = Entry(*fields[1])
             assert entry.transfer == fields[0], f"{fields[0]} got another call's reply: {entry}"
             self._acknowledged.append(entry)
-            self.counts["acknowledged"] += 1
+            self._add_outcome(entry.transfer, entry)
+        elif kind == "cut short":
+            self._add_outcome(fields[0], None)
+        elif kind == "read":
+            self._add_read(Entry(*fields[0]), *fields[1])
         elif kind == "unknown":
             self.counts[fields[1]] += 1
         elif kind in ("undone", "deleted"):
             (self._undone if kind == "undone" else self.deleted).add(fields[0])
             self.counts[kind] += 1
+
+    def _add_outcome(self, transfer: str, outcome: Entry | None) -> None:
+        kind = "cut short" if outcome is None else "acknowledged"
+        self.counts["repeated outcomes" if transfer in self._outcomes else kind] += 1
+        first = self._outcomes.setdefault(transfer, outcome)
+        assert first == outcome, f"{transfer} has two outcomes: {first} and {outcome}"
+
+    def _add_read(self, known: Entry, count: int, balance: int, rows: list[list[Any]]) -> None:
+        """A read must have each acknowledged entry, and rows of the same commit as its state."""
+        assert count >= known.number, f"a read after {known} has only {count} entries"
+        entries = [Entry(*row) for row in rows]
+        numbers = [each.number for each in entries]
+        assert numbers == [*range(count - len(rows) + 1, count + 1)], f"torn: {count}, {entries}"
+        self._acknowledged += entries
+        self._reads.append((known.account, count, balance))
+        self.counts["reads"] += 1
 
     def check_keys(self, keys: set[str]) -> None:
         assert not keys & self.deleted, f"deleted keys are back: {sorted(keys & self.deleted)}"
@@ -108,6 +132,9 @@ class Oracle:
         assert not self.incomplete(), f"booked only in part: {self.incomplete()[:3]}"
         for entry in self._acknowledged:
             self._check_kept(entry)
+        for name, count, balance in self._reads:
+            found = [each.balance for each in self.ledgers[name][count - 1 : count]]
+            assert found == [balance], f"a dirty read of {name}: {balance} after {count} entries"
         for transfer in self._undone:
             debit = self._booked.get(transfer, {}).get((0, False))
             assert debit is None, f"a killed call has kept its state: {debit}"
@@ -117,6 +144,7 @@ class Oracle:
         assert total == OPENING_BALANCE * len(ACCOUNTS), f"the total is {total}"
         self.counts["booked"] = len(self._booked)
         self._acknowledged.clear()
+        self._reads.clear()
         self._unchecked.clear()
 
     def _check_transfer(self, order: Order, booked: dict[tuple[int, bool], Entry]) -> None:

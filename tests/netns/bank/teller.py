@@ -6,6 +6,8 @@ and "pause" from stdin, and exits when stdin closes. Each line of its log is a J
     ["order", Order]            written before the call is sent
     ["ack", transfer, Entry]    the payer's reply
     ["unknown", transfer, why]  an error after which the call may or may not have run
+    ["cut short", transfer]     the stored outcome of a request that a deadline has cancelled
+    ["read", Entry, view]       the reply of a read-only method, called after that entry's "ack"
     ["undone", transfer]        zray.kill() has ended the call
     ["error", transfer, why]    any other error
     ["deleted", key]            a key that must never exist again
@@ -25,8 +27,6 @@ import sys
 import threading
 import time
 import zlib
-from collections.abc import Callable
-from functools import partial
 from itertools import count, pairwise
 from typing import Any, NamedTuple
 
@@ -36,11 +36,13 @@ from tests.netns.bank.accounts import (
     DOOMED,
     GHOST_S,
     GROUPS,
+    KEYS,
     LARGE_BYTES,
     NAMESPACE,
     PAYEES,
     WAITING,
     Directory,
+    Entry,
     Hop,
 )
 from tests.netns.hosts import NODE_DIRECTORY
@@ -70,6 +72,7 @@ INTERRUPTIONS = ("cancel", "deadline", "kill", "client_retries")
 DELETIONS = ("deletes", "deleted_subscribers", "deleted_tasks")
 _PAUSE_S = 0.03
 """How long some payers go on after their transfer, so that an interruption or a fault hits them."""
+_TIMEOUT_MAX_S = 600.0
 _ERRORS = {"cancel": errors.TaskCancelledError, "deadline": errors.DeadlineExceededError}
 
 
@@ -84,6 +87,20 @@ class Order(NamedTuple):
     interruption: str
 
 
+class Request(NamedTuple):
+    """One attempt of an order whose request id is the name of its transfer."""
+
+    order: Order
+    arguments: tuple[Any, ...]
+    timeout_s: float
+    is_repeat: bool = False
+    is_answered: bool = False
+    """Whether an earlier attempt has got the outcome."""
+
+    def repeated(self) -> Request:
+        return self._replace(timeout_s=min(3 * self.timeout_s, _TIMEOUT_MAX_S), is_repeat=True)
+
+
 class Teller:
     """Orders `rate` transfers a second on average."""
 
@@ -92,7 +109,10 @@ class Teller:
         self._ingredients = ingredients
         self._rng, self._numbers = random.Random(name), count()
         self._pending: dict[Any, Order] = {}
-        self._retries: dict[Any, Callable[[], None]] = {}
+        self._requests: dict[Any, Request] = {}
+        self._reads: dict[Any, Entry] = {}
+        self._repeats: list[Request] = []
+        """The requests to send again later, so that faults come between their attempts."""
         self._directory = Directory()
         self._commands: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._is_running, self._rush_until = False, 0.0
@@ -119,8 +139,10 @@ class Teller:
     def _abandon(self, error: Exception) -> None:
         for order in self._pending.values():
             self._log("unknown", order.transfer, type(error).__name__)
+        self._repeats += [each.repeated() for each in self._requests.values()]
         self._pending.clear()
-        self._retries.clear()
+        self._requests.clear()
+        self._reads.clear()
         self._directory.actors.clear()
 
     def _obey(self, timeout_s: float) -> None:
@@ -146,12 +168,14 @@ class Teller:
     def _step(self) -> None:
         is_rushing = time.monotonic() < self._rush_until
         self._obey(0 if is_rushing else self._rng.expovariate(self._rate))
-        self._collect(1, timeout_s=0.01 if len(self._pending) == PENDING_MAX else 0)
+        self._collect(1, timeout_s=0.01 if len(self._pending) >= PENDING_MAX else 0)
         self._collect(len(self._pending), timeout_s=0)
         if self._is_running and len(self._pending) < PENDING_MAX:
             with contextlib.suppress(errors.ActorNotFoundError, errors.GcsError, *ACTOR_ERRORS):
                 if deletion := self._draw(DELETIONS, 0.02):
                     self._delete_a_guest(deletion)
+                elif self._rng.random() < min(0.01 * len(self._repeats), 0.5):
+                    self._request(self._repeats.pop(0))
                 else:
                     self._order()
 
@@ -187,6 +211,8 @@ class Teller:
         route = rng.sample(PAYEES, rng.choice((2, 2, 3)))
         if interruption == "kill":
             route[0] = rng.choice(DOOMED)
+        elif interruption == "client_retries":  # Only keys take request ids.
+            route[0] = rng.choice([each for each in KEYS if each not in route[1:]])
         payer, hops = self._directory[route[0]], self._hops(route, interruption)
         attachment = rng.randbytes(LARGE_BYTES if rng.random() < 0.01 else 8)
         transfer, amount = (
@@ -199,7 +225,9 @@ class Teller:
         pause_s = _PAUSE_S if interruption or rng.random() < 0.2 else 0.0
         after_s = rng.uniform(0.001, _PAUSE_S)
         if interruption == "client_retries":
-            self._pay_once(order, (transfer, hops, amount, attachment, pause_s), after_s / 2)
+            self._request(
+                Request(order, (transfer, hops, amount, attachment, pause_s), after_s / 2)
+            )
             return
         pay = payer.pay.options(timeout=after_s) if interruption == "deadline" else payer.pay
         reply = pay.remote(transfer, hops, amount, attachment, pause_s)
@@ -211,10 +239,16 @@ class Teller:
             zray.wait([reply], timeout=after_s)
             zray.kill(payer)
 
-    def _pay_once(self, order: Order, arguments: tuple[Any, ...], timeout_s: float) -> None:
-        reply = self._directory[order.payer].pay_once.options(timeout=timeout_s).remote(*arguments)
-        self._pending[reply] = order
-        self._retries[reply] = partial(self._pay_once, order, arguments, 3 * timeout_s)
+    def _request(self, request: Request) -> None:
+        order = request.order
+        try:
+            pay = self._directory[order.payer].pay
+            pay = pay.options(request_id=order.transfer, timeout=request.timeout_s)
+            reply = pay.remote(*request.arguments)
+        except AWAY_ERRORS:
+            self._repeats.append(request)
+            raise
+        self._pending[reply], self._requests[reply] = order, request
 
     def _delete_a_guest(self, ingredient: str) -> None:
         """Create a key, and delete it while another account publishes a message for it."""
@@ -225,21 +259,49 @@ class Teller:
         self._directory.actor(group).delete(key)
         if time.monotonic() < began + GHOST_S:  # A later call of its own may be in flight.
             self._log("deleted", key)
+            zray.get(self._directory[key].view.remote())  # A read must not create the key.
 
     def _collect(self, number: int, timeout_s: float | None) -> None:
         if not self._pending:
             return
         ready, _ = zray.wait([*self._pending], num_returns=number, timeout=timeout_s)
         for reply in ready:
-            order, retry = self._pending.pop(reply), self._retries.pop(reply, None)
+            order = self._pending.pop(reply)
+            request, read_after = self._requests.pop(reply, None), self._reads.pop(reply, None)
             try:
-                self._log("ack", order.transfer, zray.get(reply))
+                value = zray.get(reply)
             except errors.ZrayError as error:
-                if retry is not None and isinstance(error, errors.DeadlineExceededError):
-                    self._log("unknown", order.transfer, "retried")
-                    retry()
+                if request is not None:
+                    self._on_failed_request(request, error)
                 else:
                     self._log_failure(order, error)
+                continue
+            if read_after is not None:
+                self._log("read", read_after, value)
+                continue
+            self._log("ack", order.transfer, value)
+            if request is not None:
+                self._on_answered(request)
+            if order.payer in KEYS and self._rng.random() < 0.3:
+                read = self._directory[order.payer].view.remote()
+                self._pending[read], self._reads[read] = order._replace(interruption=""), value
+
+    def _on_answered(self, request: Request) -> None:
+        """Repeat a request once more, as a client does that has lost the reply."""
+        if not request.is_answered:
+            self._repeats.append(request.repeated()._replace(is_answered=True))
+
+    def _on_failed_request(self, request: Request, error: Exception) -> None:
+        order = request.order
+        if isinstance(error, errors.DeadlineExceededError):
+            self._log("unknown", order.transfer, "retried")
+            self._request(request.repeated())
+        elif request.is_repeat and "changes up to then stand" in str(error):
+            self._log("cut short", order.transfer)
+            self._on_answered(request)
+        else:
+            self._log_failure(order, error)
+            self._repeats.append(request.repeated())
 
     def _log_failure(self, order: Order, error: Exception) -> None:
         is_outage = isinstance(error, ACTOR_ERRORS + NODE_ERRORS) and not isinstance(
