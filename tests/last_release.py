@@ -12,6 +12,11 @@ COMMIT_OF_0_4 = "cfe9b3827bc7057eeee52e41efb4e4f7f8fea3cb"
 _REPOSITORY = Path(__file__).parents[1]
 
 
+def read(path: str) -> str:
+    """Return a file as the last release has it. install() has found the commit."""
+    return subprocess.check_output(["git", "show", f"{COMMIT}:{path}"], cwd=_REPOSITORY, text=True)
+
+
 def install(folder: Path, commit: str = COMMIT) -> Path:
     """Create an environment with a release, and return its directory of programs."""
     command = ["git", "archive", commit, "zray", "brokers", "actors"]

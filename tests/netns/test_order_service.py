@@ -22,7 +22,8 @@ CLIENT = f"""
 
     def ask(path, **body):
         data, method = (json.dumps(body).encode(), "PUT") if body else (None, "GET")
-        request = urllib.request.Request("http://127.0.0.1:8000/" + path, data, method=method)
+        url, headers = "http://127.0.0.1:8000/" + path, {{"Idempotency-Key": path}}
+        request = urllib.request.Request(url, data, headers, method=method)
         while True:
             try:
                 with urllib.request.urlopen(request) as response:
@@ -72,7 +73,11 @@ def audit(host, count, *, is_settled=False):
 
     def adds_up():  # A payment does not wait for its call to the stock.
         seen[:] = json.loads(host.python(CLIENT, "read", str(count)).wait())
+        latest = [each.pop("latest") for each in seen[1].values()]
         print(seen[1], "should be", stock)
+        for price, history in zip(PRICES.values(), latest, strict=True):
+            assert history
+            assert all(each["cents"] == each["sold"] * price for each in history if "sold" in each)
         return seen[1] == stock
 
     wait_until(adds_up, 20)

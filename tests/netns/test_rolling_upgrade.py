@@ -21,9 +21,8 @@ CUSTOMERS = f"""
 
     def ask(path, **body):
         global longest_s
-        request = urllib.request.Request(
-            f"http://127.0.0.1:{{port}}/{{path}}", json.dumps(body).encode(), method="PUT"
-        )
+        url, headers = f"http://127.0.0.1:{{port}}/{{path}}", {{"Idempotency-Key": path}}
+        request = urllib.request.Request(url, json.dumps(body).encode(), headers, method="PUT")
         began = time.monotonic()
         with urllib.request.urlopen(request) as response:  # A failure ends the program.
             longest_s = max(longest_s, (time.monotonic() - began) * (count > 0))
@@ -116,9 +115,13 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
     a.start_head()
     for host in b, c:
         host.join(a, "--voter")
-    for host in a, shop:
-        host.write("order_service.py", SOURCE.replace('"auto", ', ""))
     shop.connect(a)
+
+    def deploy(source):
+        shop.write("order_service.py", source.replace('"auto", ', ""))
+
+    # Today's example needs the cluster version of this release.
+    deploy(SOURCE if is_next else last_release.read("docs/examples/order_service.py"))
 
     def serve(release, port):
         front_end = installed.on(shop, release).spawn("python", "order_service.py", "--port", port)
@@ -190,9 +193,9 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
     refusal = installed.on(b, new).run("zray-node", "cluster-version", "--raise", *DIR, check=False)
     assert f"on shop) runs zray {old}" in refusal
 
-    new_front_end = serve(new, "8000")
-    customers.send("8000")
-    customers.expect("moved to 8000")
+    new_front_end = serve(new, "8002")
+    customers.send("8002")
+    customers.expect("moved to 8002")
     old_front_end.terminate()
     wait_until(lambda: old not in b.run("zray-node", "cluster-version", *DIR), 30)
     assert "has risen" in b.run("zray-node", "cluster-version", "--raise", *DIR)
@@ -207,12 +210,21 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
     start(installed.on(c, new)).wait()
     await_purchases()
 
+    deploy(SOURCE)
+    installed.on(shop, new).run("python", "order_service.py", "--upgrade")
+    await_purchases()
+    last_front_end = serve(new, "8000")
+    customers.send("8000")
+    customers.expect("moved to 8000")
+    await_purchases()
+
     customers.send()
     longest_s, count = customers.wait().split()[-2:]
     print(f"{count} orders, and the longest request took {longest_s} s")
     audit(shop, int(count))
     # The audit repeats a request after a timeout, and nobody awaits a payment's call to the stock.
-    lines = (old_front_end.output + new_front_end.output).splitlines()
+    front_ends = old_front_end, new_front_end, last_front_end
+    lines = [line for each in front_ends for line in each.output.splitlines()]
     assert [each for each in lines if not each.startswith("INFO:")] == []
     replies = Counter(each.rpartition('" ')[2] for each in lines if "HTTP/1.1" in each)
     print("the front ends have replied with", replies)
