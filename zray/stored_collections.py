@@ -11,6 +11,7 @@ any, and the cache has all its cells.
 from __future__ import annotations
 
 import operator
+import sys
 from collections.abc import (
     Callable,
     ItemsView,
@@ -24,8 +25,8 @@ from collections.abc import (
 )
 from contextvars import ContextVar
 from datetime import date
-from functools import total_ordering
 from hashlib import blake2b
+from itertools import takewhile
 from reprlib import recursive_repr
 from typing import Any, Protocol, Self, SupportsIndex, TypeVar, final, overload
 from uuid import UUID
@@ -139,7 +140,6 @@ class StoredCollection:
 
 
 @final
-@total_ordering
 class StoredList(StoredCollection, MutableSequence[T]):
     """A list in the state of a key, whose items are loaded on demand.
 
@@ -193,7 +193,7 @@ class StoredList(StoredCollection, MutableSequence[T]):
         if not isinstance(index, slice):
             self._set(self._first + self._position(index), value)
             return
-        items, span = [*value], range(self._length)[index]
+        span, items = range(self._length)[index], [*value]
         if span.step == 1:
             self._splice(span.start, span.start + len(span), items)
             return
@@ -263,6 +263,17 @@ class StoredList(StoredCollection, MutableSequence[T]):
             yield self._at(position)
             position += 1
 
+    def __reversed__(self) -> Iterator[T]:
+        positions = reversed(range(self._length))
+        return map(self._at, takewhile(lambda each: each < self._length, positions))
+
+    def index(self, value: Any, start: SupportsIndex = 0, stop: SupportsIndex = sys.maxsize) -> int:
+        """Return the position of the first equal item, which loads the items before it."""
+        for position in range(self._length)[start:stop]:
+            if (item := self._at(position)) is value or item == value:
+                return position
+        raise ValueError(f"{value!r} is not in list")
+
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, list | StoredList):
             return NotImplemented
@@ -270,6 +281,16 @@ class StoredList(StoredCollection, MutableSequence[T]):
 
     def __lt__(self, other: Any) -> bool:
         return self[:] < other[:] if isinstance(other, list | StoredList) else NotImplemented
+
+    # Items may have only a partial order, as sets do, so no comparison follows from another.
+    def __le__(self, other: Any) -> bool:
+        return self[:] <= other[:] if isinstance(other, list | StoredList) else NotImplemented
+
+    def __gt__(self, other: Any) -> bool:
+        return self[:] > other[:] if isinstance(other, list | StoredList) else NotImplemented
+
+    def __ge__(self, other: Any) -> bool:
+        return self[:] >= other[:] if isinstance(other, list | StoredList) else NotImplemented
 
     def __add__(self, other: Any) -> list[T]:
         return self[:] + other[:] if isinstance(other, list | StoredList) else NotImplemented
@@ -465,6 +486,10 @@ class StoredDict(StoredCollection, MutableMapping[K, V]):
 class _Keys(KeysView[K]):
     _mapping: StoredDict[K, Any]
 
+    # The inherited iterators of the views would miss a change before their first step.
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._mapping)
+
     def __reversed__(self) -> Iterator[K]:
         return reversed(self._mapping)
 
@@ -472,12 +497,21 @@ class _Keys(KeysView[K]):
 class _Values(ValuesView[V]):
     _mapping: StoredDict[Any, V]
 
+    def __iter__(self) -> Iterator[V]:
+        return (self._mapping[key] for key in self._mapping)
+
     def __reversed__(self) -> Iterator[V]:
         return (self._mapping[key] for key in reversed(self._mapping))
 
 
 class _Items(ItemsView[K, V]):
     _mapping: StoredDict[K, V]
+
+    def __contains__(self, item: object) -> bool:
+        return isinstance(item, tuple) and len(item) == 2 and super().__contains__(item)
+
+    def __iter__(self) -> Iterator[tuple[K, V]]:
+        return ((key, self._mapping[key]) for key in self._mapping)
 
     def __reversed__(self) -> Iterator[tuple[K, V]]:
         return ((key, self._mapping[key]) for key in reversed(self._mapping))
