@@ -13,7 +13,7 @@ import shutil
 import sys
 import tempfile
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from itertools import takewhile
 
@@ -22,6 +22,7 @@ from msgspec import Struct, field
 from zray import errors
 from zray.actors.keyed import database
 from zray.cli.state_files import StoredActor, StoredDirectory, intact_records, is_shard, noting
+from zray.cli.state_losses import Losses, key_name
 from zray.host.fsync import make_directory, sync_directory, write_atomically
 from zray.journal import durable_directory, durable_hints, journal_reader
 from zray.journal.cells import DIGESTS, DIGESTS_MAX, DONE, END, START
@@ -38,7 +39,7 @@ from zray.journal.journal import (
 from zray.journal.journal_reader import CHECKPOINT, JournalContents
 from zray.journal.lmdb_pages import KeyRange, Meta, PageFile, Row
 from zray.protocol import knobs
-from zray.protocol.packing import packb, unpackb
+from zray.protocol.packing import packb
 from zray.protocol.sizes import first_items
 
 _KEPT_WITHOUT_CALLS = (
@@ -49,6 +50,8 @@ _KEPT_WITHOUT_CALLS = (
     journal_reader.SUBSCRIPTIONS,
 )
 """The records after a checkpoint that stay true if its later calls are dropped."""
+_ONLY_FROM_HOLES = (database.ITEM, database.ANSWER, database.DELETION)
+"""Such rows are often deleted, so an older copy is taken only where a row must be missing."""
 _SHOWN_KEYS_MAX = knobs.counts(20)
 """The number of keys that the report names. Its JSON has all."""
 
@@ -66,6 +69,8 @@ class SalvagedActor(Struct):
     """The repr() of each lost key whose name is still readable."""
     older_keys: list[str] = field(default_factory=list)
     """The repr() of each key that may have an earlier state, or may have been deleted."""
+    keys_with_lost_items: list[str] = field(default_factory=list)
+    """The repr() of each key whose stored collections may lack items, or may have older ones."""
 
 
 class SalvageReport(Struct):
@@ -82,7 +87,11 @@ class SalvageReport(Struct):
             yield f"{actor.name} ({actor.journal}): kept {actor.calls} calls"
             yield from (f"  {each}" for each in actor.problems)
             yield from (f"  lost: {each}" for each in actor.lost or ["nothing"])
-            for title, keys in (("lost keys", actor.lost_keys), ("older keys", actor.older_keys)):
+            for title, keys in (
+                ("lost keys", actor.lost_keys),
+                ("older keys", actor.older_keys),
+                ("keys with lost or older items", actor.keys_with_lost_items),
+            ):
                 if keys:
                     more = " and more (see --json)" if len(keys) > _SHOWN_KEYS_MAX else ""
                     shown = first_items(
@@ -194,7 +203,7 @@ def _salvage_actor(
     if checkpoint is not None:
         version = checkpoint.shard.database
     if is_shard(contents) or os.path.exists(actor.path + DATABASE_SUFFIX):
-        rows = _good_rows(actor.path + DATABASE_SUFFIX, version, result)
+        rows = _good_rows(actor.path + DATABASE_SUFFIX, version, contents.rows, result)
         version = database.create_database(path + DATABASE_SUFFIX, rows, sync=True)
         if checkpoint is not None:
             key_count = None if result.lost else checkpoint.shard.key_count
@@ -242,9 +251,22 @@ def _good_records(path: str, seal: Seal | None) -> tuple[list[Record], bool]:
 # -- Key databases -------------------------------------------------------------------------------
 
 
-def _good_rows(path: str, version: DatabaseVersion | None, result: SalvagedActor) -> Iterator[Row]:
-    """Yield the usable rows of a database, and then add the losses to `result`."""
+def _good_rows(
+    path: str,
+    version: DatabaseVersion | None,
+    recent: Mapping[bytes, bytes | None],
+    result: SalvagedActor,
+) -> Iterator[Row]:
+    """Yield the usable rows of a database, and then add the losses to `result`.
+
+    Args:
+        recent: the rows in the journal, which replace those of the database.
+    """
     expected, count = None if version is None else version.rows, 0
+    losses, is_read = Losses(), False
+    for key, value in recent.items():
+        if value is not None:
+            losses.on_row(key, value)
     with noting(result.problems), closing(PageFile(path)) as pages:
         with contextlib.suppress(DamagedFileError):  # _best_meta() reports that.
             if version is not None:
@@ -253,19 +275,38 @@ def _good_rows(path: str, version: DatabaseVersion | None, result: SalvagedActor
         if meta is not None and (version is None or meta.generation > version.generation):
             expected = meta.rows
         is_checked = version is not None or database.has_checksums(pages)
-        for key, value in _checked_rows(pages, meta, result) if is_checked else _plain_rows(pages):
+        rows = _checked_rows(pages, meta, losses, result) if is_checked else _plain_rows(pages)
+        for key, value in rows:
             count += 1
+            if key not in recent:
+                losses.on_row(key, value)
             if key != database.FORMAT_KEY:
                 yield key, value
+        is_read = is_checked
+    if not is_read and (expected is None or count < expected):
+        losses.holes = [KeyRange()]
+    unnamed = _key_names(losses.lost_owners() - recent.keys())
+    named = {*result.lost_keys, *result.older_keys}
+    result.lost_keys += (each for each in unnamed if each not in named)
     if expected is None:
         result.lost.append("an unknown number of keys, which start without state")
     elif count < expected or result.lost_keys:
         missing = max(expected - count, len(result.lost_keys))
-        result.lost.append(
-            f"{missing} of the {expected} rows of its database; their keys start without state"
-        )
+        may_lack_states = losses.may_lack(database.STATE) or losses.may_lack(database.LONG_STATE)
+        effect = "; a key that has lost its own row starts without state" * may_lack_states
+        result.lost.append(f"{missing} of the {expected} rows of its database{effect}")
     if result.older_keys:
         result.lost.append(f"perhaps the latest changes of {len(result.older_keys)} keys")
+    if keys := losses.keys_with_lost_items():
+        result.keys_with_lost_items = keys
+        result.lost.append(
+            f"perhaps items of the stored collections of {len(keys)} keys; such an item raises"
+            " DurabilityError, is absent or has an earlier value, and a deleted one may be back"
+        )
+    if losses.may_lack_answers():
+        result.lost.append(
+            "perhaps answers to calls with a request id; a repeat of such a request runs again"
+        )
 
 
 def _best_meta(
@@ -291,40 +332,58 @@ def _plain_rows(pages: PageFile) -> Iterator[Row]:
             yield from rows
 
 
-def _checked_rows(pages: PageFile, meta: Meta | None, result: SalvagedActor) -> Iterator[Row]:
-    gaps, found, damaged = [KeyRange()] if meta is None else [], set[bytes](), set[bytes]()
-    for keys, rows in pages.leaves(meta.root, gaps.append) if meta else ():
+def _checked_rows(
+    pages: PageFile, meta: Meta | None, losses: Losses, result: SalvagedActor
+) -> Iterator[Row]:
+    unreadable, found, damaged = [KeyRange()] if meta is None else [], set[bytes](), set[bytes]()
+    gaps, holes, damaged_count = list[KeyRange](), list[KeyRange](), 0
+    for keys, rows in pages.leaves(meta.root, unreadable.append) if meta else ():
+        low, is_in_hole = keys.low, False
         for key, stored in rows:
             if not database.is_intact(key, stored):
                 damaged.add(key)
                 gaps.append(keys)
+                is_in_hole, damaged_count = True, damaged_count + 1
             elif key not in found:
                 found.add(key)
+                if is_in_hole:
+                    holes.append(KeyRange(low, key))
+                low, is_in_hole = key + b"\0", False
                 yield key, stored[database.ROW_HEADER_BYTES :]
+        if is_in_hole:
+            holes.append(KeyRange(low, keys.high))
+    gaps, holes = sorted(gaps + unreadable), sorted(holes + unreadable)
     if any(pages.path in each for each in result.problems) and not (gaps or result.lost):
         result.lost.append("no row that a checksum reveals, but keys of a stale page may be older")
-    older = _older_copies(pages, sorted(gaps), found) if gaps else {}
+    # A damaged page header can hide rows, and leave no trace of their place.
+    has_hidden_rows = meta and not unreadable and len(found) + damaged_count < meta.rows
+    losses.holes = [KeyRange()] if has_hidden_rows else holes
+    older = _older_copies(pages, gaps, holes, found) if gaps else {}
     result.older_keys += _key_names(set(older))
     result.lost_keys += _key_names(damaged - found - set(older))
     for key, stored in older.items():
         yield key, stored[database.ROW_HEADER_BYTES :]
 
 
-def _older_copies(pages: PageFile, gaps: list[KeyRange], found: set[bytes]) -> dict[bytes, bytes]:
-    """Return the newest intact copy of each missing row in the gaps, from any page of the file."""
+def _older_copies(
+    pages: PageFile, gaps: list[KeyRange], holes: list[KeyRange], found: set[bytes]
+) -> dict[bytes, bytes]:
+    """Return the newest intact copy of each missing row in the gaps, from any page of the file.
+
+    Args:
+        gaps: the damaged pages.
+        holes: their parts between the intact rows.
+    """
     copies: dict[bytes, bytes] = {}
     for key, stored in pages.carve():
-        at = bisect_right(gaps, key, key=lambda gap: gap.low)
-        if at and key < gaps[at - 1].high and key not in found and database.is_intact(key, stored):
+        ranges = holes if key.startswith(_ONLY_FROM_HOLES) else gaps
+        at = bisect_right(ranges, key, key=lambda each: each.low)
+        is_missing = at and key < ranges[at - 1].high and key not in found
+        if is_missing and database.is_intact(key, stored):
             copies[key] = max(copies.get(key, stored), stored, key=database.generation_of)
     return copies
 
 
-def _key_names(rows: set[bytes]) -> Iterator[str]:
-    for row in sorted(rows):
-        name = f"<row {row.hex()}>"
-        if row.startswith(database.STATE):
-            with contextlib.suppress(ValueError, TypeError):  # The key itself may be damaged.
-                name = repr(unpackb(row[1:], use_list=False))
-        if row.startswith((database.STATE, database.LONG_STATE)):
-            yield name
+def _key_names(rows: set[bytes]) -> list[str]:
+    kinds = database.STATE, database.LONG_STATE
+    return [key_name(row) for row in sorted(rows) if row.startswith(kinds)]
