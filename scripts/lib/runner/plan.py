@@ -17,6 +17,7 @@ _TINY = (
     "tests/differential/",
     "tests/property/",
     "tests/whitebox/cluster/test_durable_model.py",
+    "tests/whitebox/multinode/test_collections_model.py",
 )
 """These tests run again with a seeded choice of tiny limits. The simulation makes such a choice for
 each of its own seeds."""
