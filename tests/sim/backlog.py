@@ -15,9 +15,10 @@ import zray
 from tests.sim import programs
 from tests.sim.scenario import Cluster
 from zray import errors
+from zray.actors.keyed.database import ANSWER, ITEM
 
 _FAR_S = 12.0
-"""The delay of a future timer, which outlasts the operations."""
+"""The delay of a future timer, and the life of a request id. It outlasts the operations."""
 _METHOD_S = 0.0001
 """The duration of a method. Without one, no time slice would end, and no batch of replies."""
 
@@ -54,6 +55,30 @@ class AsyncService(Service):
         await gate[0]
 
 
+class _Readers:
+    """The methods that only a key can have."""
+
+    @zray.method(read_only=True)
+    def peek(self):
+        return self.count
+
+    @zray.method(read_only=True)
+    def peek_later(self, gate):
+        zray.get(gate[0])
+        return self.log[0]
+
+
+class KeyService(_Readers, Service):
+    pass
+
+
+class AsyncKeyService(_Readers, AsyncService):
+    @zray.method(read_only=True)
+    async def peek_later(self, gate):
+        await gate[0]
+        return self.log[0]
+
+
 KINDS: dict[str, dict[str, Any]] = {
     "actor": {},
     "async actor": {"max_concurrency": 1},
@@ -82,7 +107,10 @@ class Setting:
         cls, options = AsyncService if "async" in kind else Service, {**KINDS[kind]}
         options |= {"resources": {"far" if "remote" in kind else "near": 0.01}}
         if self.has_keys:
-            self.keys = zray.KeyedActors(cls, name="subject", shards=1, **options)
+            cls = AsyncKeyService if "async" in kind else KeyService
+            self.keys = zray.KeyedActors(
+                cls, name="subject", shards=1, request_ttl=_FAR_S, **options
+            )
             self.subject, self.busy = self.keys["subject"], self.keys["busy"]
         else:
             self.subject = _actor(cls, "subject", options)
@@ -90,6 +118,10 @@ class Setting:
         durable = {**KINDS["state"], "resources": {"near": 0.01}}
         self.mailer, self.sink = (_actor(Service, each, durable) for each in ("mailer", "sink"))
         zray.get([each.read.remote() for each in (self.subject, self.busy, self.mailer, self.sink)])
+        if self.has_keys:
+            # The subject has no collection, so that the other operations take the usual path.
+            self.chat = self.keys["chat"]
+            zray.get(self.chat.run.remote(fill, 10))
         self.topic.subscribe(self.subject.write, prefix="subject")
         self.waits = [each.wait.remote([self.gate]) for each in (self.busy, self.mailer)]
 
@@ -155,6 +187,22 @@ def subscribe(service, topic):
 
 def make_reference(_service):
     return [zray.put(1)]
+
+
+def fill(service, count):
+    service.log = zray.StoredList([n] for n in range(count))
+    service.users = zray.StoredDict((n, [n]) for n in range(count))
+
+
+def use_items(service, name):
+    service.log.append([name])
+    service.users[name] = service.log.pop(0)
+    service.users[5].append(name)
+    return service.log[-10:], service.users.popitem(), "nobody" in service.users
+
+
+def count_rows(service, kind):
+    return sum(1 for _row in service.log._rows.store.scan(kind))
 
 
 def pid(_service):
@@ -295,6 +343,58 @@ def keys(setting, count):
     assert all([setting.keys.delete(n) for n in range(count)])
 
 
+def await_rows(setting, kind, count):
+    while zray.get(setting.chat.run.remote(count_rows, kind)) != count:
+        setting.cluster.sleep(_FAR_S / 2)
+
+
+def request_ids(setting, count):
+    """The drain repeats each request, and then waits for its expiry."""
+    methods = [setting.subject.write.options(request_id=f"old {n}") for n in range(count)]
+    zray.get([each.remote() for each in methods])
+    yield
+    before = zray.get(setting.subject.read.remote())
+    zray.get([each.remote() for each in methods])
+    assert zray.get(setting.subject.read.remote()) == before
+    await_rows(setting, ANSWER, 0)
+
+
+def request_ids_with_own_commits(setting, count):
+    """Each has a deletion marker of its own."""
+    for n, each in enumerate(setting.owners(count)):
+        zray.get(each.write.options(request_id=f"old {n}").remote())
+    yield
+    await_rows(setting, ANSWER, 0)
+
+
+def stored_items(setting, count):
+    zray.get(setting.chat.run.remote(fill, count))
+    yield
+    zray.get(setting.chat.run.remote(fill, 0))
+    await_rows(setting, ITEM, 0)
+
+
+def collections(setting, count):
+    setting.run_each(count, fill, 2)
+    yield
+    setting.run_each(count, fill, 0)
+    await_rows(setting, ITEM, 30)
+
+
+def waiting_readers(setting, count):
+    """Each reads another key than the one that the operations change."""
+    zray.get(setting.keys["read"].run.remote(fill, 1))
+    calls = [setting.keys["read"].peek_later.remote([setting.gate]) for _ in range(count)]
+    yield
+    assert zray.get(calls) == [[0]] * count
+
+
+def waiting_readers_of_changed_items(setting, count):
+    calls = [setting.chat.peek_later.remote([setting.gate]) for _ in range(count)]
+    yield
+    zray.get(calls)
+
+
 def references(_setting, count):
     held = [zray.put([zray.put(n)]) for n in range(count)]
     yield
@@ -346,6 +446,12 @@ PILES: dict[Pile, tuple[str, ...]] = {
     kept_replies_with_references: _JOURNALED,
     open_steps: _KEYS,
     keys: _KEYS,
+    request_ids: _KEYS,
+    request_ids_with_own_commits: _KEYS,
+    stored_items: _KEYS,
+    collections: _KEYS,
+    waiting_readers: _KEYS,
+    waiting_readers_of_changed_items: _KEYS,
     references: ("actor",),
     references_in_keys: _KEYS,
     queued_tasks: ("actor",),
@@ -417,6 +523,20 @@ def rest(setting):
     setting.cluster.sleep(0.5)
 
 
+def request(setting):
+    method = setting.subject.write.options(request_id=f"request {next(_numbers)}")
+    for _ in range(2):
+        zray.get(method.remote())
+
+
+def read_only_call(setting):
+    zray.get([setting.busy.peek.remote(), setting.chat.peek.remote()])
+
+
+def item_access(setting):
+    zray.get(setting.chat.run.remote(use_items, f"user {next(_numbers)}"))
+
+
 def restart(setting):
     """Restart the subject, or else a neighbour, because a pile may end with a plain actor."""
     victim = setting.subject if setting.kind in _JOURNALED else setting.sink
@@ -426,3 +546,4 @@ def restart(setting):
 
 _numbers = itertools.count()
 OPERATIONS = (call, commit, outgoing_call, task, publish, cancel, timer, lookup, status, rest)
+KEY_OPERATIONS = (request, read_only_call, item_access)

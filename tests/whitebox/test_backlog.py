@@ -5,11 +5,15 @@ from functools import partial
 
 import pytest
 
+import zray
+from tests.knobs import shrunk
 from tests.sim import backlog, scenario
-from tests.sim.backlog import OPERATIONS, PILES, Setting
+from tests.sim.backlog import KEY_OPERATIONS, OPERATIONS, PILES, Setting
 from tests.sim.conftest import small_heap  # noqa: F401
 from tests.sim.member import SimMember
 from tests.sim.work_meter import Work, WorkMeter
+from zray.actors.keyed.database import ITEM
+from zray.actors.keyed.deletions import Deletions
 from zray.actors.telemetry import stalls
 
 pytestmark = [pytest.mark.sim, pytest.mark.no_retry]
@@ -31,6 +35,8 @@ MANDATORY = {
     (backlog.due_timers, "key"),
     (backlog.future_timers, "state"),
     (backlog.subscriptions, "key"),
+    (backlog.request_ids, "key"),
+    (backlog.stored_items, "key"),
 }
 LONG_KINDS = ("async actor", "replay", "remote key")
 
@@ -48,7 +54,7 @@ def measure(meter, pile, kind, count):
             setting = Setting(cluster, kind)
             steps = pile(setting, count)
             works["growth"] = meter.measure(lambda: (next(steps), cluster.sleep(1.0)))
-            for operation in OPERATIONS:
+            for operation in OPERATIONS + KEY_OPERATIONS * setting.has_keys:
                 runs = [meter.measure(partial(operation, setting)) for _ in range(REPEATS)]
                 works[operation.__name__] = without_outliers(runs)
             works["drain"] = meter.measure(partial(restart_and_drain, setting, steps))
@@ -103,3 +109,32 @@ def test_ten_times_the_pile_at_most_doubles_the_work_beside_it(monkeypatch, pile
     small, large = (measure(meter, pile, kind, count) for count in (SMALL, LARGE))
     found = [text for name in small for text in excesses(name, small[name], large[name])]
     assert not found, "\n".join(found)
+
+
+@pytest.mark.mandatory
+def test_a_collection_of_any_size_is_dropped_at_once_and_deleted_in_slices(monkeypatch):
+    meter, drops, slices = WorkMeter(monkeypatch), [], []
+    sweep = Deletions._sweep
+
+    def counted_sweep(deletions):
+        before = len([*deletions._store.scan(ITEM)])
+        sweep(deletions)
+        slices.append(before - len([*deletions._store.scan(ITEM)]))
+
+    def script(cluster):
+        cluster.world.slow = 0.0
+        with cluster.driver(cluster.start(4, {"near": 1})):
+            setting = Setting(cluster, "key")
+            for count in (SMALL, LARGE):
+                zray.get(setting.chat.run.remote(backlog.fill, count))
+                cluster.sleep(1.0)
+                drop = partial(setting.chat.run.remote, backlog.fill, 0)
+                drops.append(meter.measure(lambda drop=drop: zray.get(drop())).lines.total())
+                backlog.await_rows(setting, ITEM, 0)
+            setting.open_gate()
+
+    monkeypatch.setattr(Deletions, "_sweep", counted_sweep)
+    with shrunk({"actors.keyed.deletions._SLICE_ROWS": 500}):
+        scenario.simulate_script(script, 1, "scripts/test and the name of this test", tiny=False)
+    assert drops[1] < BESIDE_MAX * drops[0]
+    assert max(slices) == 500
