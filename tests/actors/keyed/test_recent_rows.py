@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from tests.knobs import shrunk
 from zray.actors.keyed.recent_rows import RecentRows
 from zray.journal.checkpoints import Checkpoint
 from zray.journal.journal_reader import CHECKPOINT, ROWS, JournalContents
@@ -49,3 +50,12 @@ def test_a_checkpoint_has_only_the_changed_rows():
     recent.put(b"brief", None)
     assert recent.take_for_checkpoint(is_complete=False) == {b"new": b"2"}
     assert recent.take_for_checkpoint(is_complete=False) == {}
+
+
+def test_a_scan_is_in_order_after_few_or_many_new_rows():
+    rng, recent, expected = random.Random(0), RecentRows({}), {}
+    with shrunk({"actors.keyed.recent_rows._INSERTED_MAX": 5}):
+        for count in (3, 6, 5, 40, 1):
+            for row in (rng.randbytes(4) for _ in range(count)):
+                recent.add(row, expected.setdefault(row, b"new"))
+            assert [*recent.scan(b"", b"")] == sorted(expected.items())
