@@ -28,6 +28,7 @@ from tests.mutants.sharing import SHARING
 from tests.mutants.simulated import SIMULATED
 from tests.mutants.steps import STEPS
 from tests.mutants.stored_backlog import STORED_BACKLOG
+from tests.mutants.stored_items import STORED_ITEMS
 from tests.mutants.submission import SUBMISSION
 from tests.mutants.timer_commits import TIMER_COMMITS
 from tests.mutants.toolkit import TOOLKIT
@@ -289,6 +290,7 @@ FAULTS = (
     *SHORT_WAYS,
     *SIMULATED,
     *STORED_BACKLOG,
+    *STORED_ITEMS,
     *SUBMISSION,
     *TOOLKIT,
     *VALUES,
