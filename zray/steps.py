@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, cast
@@ -26,6 +26,10 @@ def step(function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> 
     ``get_runtime_context().step_id``. Await the step if the function is async. Outside the methods
     of a journaled actor or key, this only calls the function.
 
+    If the function returns a generator, plain or async, so does the step. The method gets a copy of
+    each item as it comes. After the generator has ended, or the method has stopped it, a repeat
+    gets the stored items. An interrupted generator runs again from its start.
+
     The function may wait for tasks and calls. It must not change the actor's attributes or its own
     arguments, because a repeat gets only its outcome. That outcome may have parts of those, and a
     repeat gets the same objects.
@@ -33,8 +37,9 @@ def step(function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> 
     Raises:
         CallRecoveryError: an earlier attempt of the method has taken another step here, or its
             outcome has a part of the state that this attempt cannot find.
-        SerializationError: the result cannot be pickled, or it contains an ObjectRef.
-        UserError: a thread other than the method's own has called this function.
+        SerializationError: the result or an item cannot be pickled, or it contains an ObjectRef.
+        UserError: a thread other than the method's own has called this function. A generator raises
+            it for send() and throw(), and for a reader in another thread, call or step.
     """
     if not callable(function):
         raise TypeError(
@@ -54,13 +59,58 @@ def step(function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> 
 def run_unrecorded(call: Callable[[], Any]) -> Any:
     with inside(running := RunningStep(os.urandom(16).hex())):
         result = call()
+    if is_generator(result):
+        generate = _generate_inside if inspect.isgenerator(result) else _generate_async_inside
+        return generate(running, result)
     return _await_inside(running, result) if inspect.iscoroutine(result) else result
+
+
+def is_generator(value: object) -> bool:
+    """Return True for a plain or async generator, but not for one of types.coroutine()."""
+    is_plain = inspect.isgenerator(value) and not inspect.isawaitable(value)
+    return is_plain or inspect.isasyncgen(value)
 
 
 @calls_user_code
 async def _await_inside(running: RunningStep, awaitable: Awaitable[Any]) -> Any:
     with inside(running):
         return await awaitable
+
+
+@calls_user_code
+def _generate_inside(running: RunningStep, source: Any) -> Generator[Any, Any, Any]:
+    """Do as `yield from` does. The code between two items is no part of the step."""
+    resume, argument = source.send, None
+    while True:
+        with inside(running):
+            try:
+                item = resume(argument)
+            except StopIteration as end:
+                return end.value
+        try:
+            resume, argument = source.send, (yield item)
+        except GeneratorExit:
+            with inside(running):
+                return source.close()
+        except BaseException as thrown:
+            resume, argument = source.throw, thrown
+
+
+@calls_user_code
+async def _generate_async_inside(running: RunningStep, source: Any) -> AsyncGenerator[Any, Any]:
+    resume, argument = source.asend, None
+    while True:
+        try:
+            item = await _await_inside(running, resume(argument))
+        except StopAsyncIteration:
+            return
+        try:
+            resume, argument = source.asend, (yield item)
+        except GeneratorExit:
+            await _await_inside(running, source.aclose())
+            raise
+        except BaseException as thrown:
+            resume, argument = source.athrow, thrown
 
 
 @contextmanager

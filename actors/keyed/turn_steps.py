@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -31,15 +31,22 @@ class TurnSteps(Steps):
         key = self._turn.key
         return State(key.value, key.transient.substitutes if key.transient else (), self._codec)
 
-    def _is_in_call(self) -> bool:
+    def is_in_call(self) -> bool:
         activation = current_activation.get()
         return self._hooks.turn() is self._turn and not (activation and activation.is_undone)
 
     def _write(self, step: RunningStep | None) -> Callable[[], None]:
         return partial(self._sync, self._hooks.log_step(self._turn, step.calls if step else ()))
 
+    def _on_item(self, calls: Collection[int]) -> None:
+        if calls:
+            self._hooks.log_step(self._turn, calls)
+
+    def _on_new_items(self) -> None:
+        """A repeated turn gets no reply but those to calls with the same fingerprints."""
+
     def _sync(self, change: int) -> None:
-        if self._is_in_call():
+        if self.is_in_call():
             self._hooks.sync(self._turn, change)
 
     def _dump_generators(self) -> bytes:

@@ -20,6 +20,7 @@ Files (P = pure state machine, S = does I/O):
     attempt_log.py         S  journals those attempts, and fails poison calls
     step_table.py          P  matches the steps of a call with those of its earlier attempts
     steps.py               S  runs those steps, and journals their outcomes
+    step_generators.py     S  the generator through which a method gets the items of a step
     step_values.py         P  the inputs of a step, and the check that it changes nothing
     step_objects.py        P  tells apart the objects of steps with equal fingerprints
     step_outcomes.py       P  the stored result or exception of a step

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -32,7 +32,7 @@ class ActorSteps(Steps):
         assert instance.version is not None
         return State(instance.value, instance.transient.substitutes, instance.version.codec)
 
-    def _is_in_call(self) -> bool:
+    def is_in_call(self) -> bool:
         has_ended = current_task.is_background() or self._instance.ended
         return self._log.current is self._attempts and not has_ended
 
@@ -48,8 +48,15 @@ class ActorSteps(Steps):
         self._written += 1
         return partial(self._sync, self._written)
 
+    def _on_item(self, calls: Collection[int]) -> None:
+        if self._parts.log.is_replayed:  # The method may return and leave the generator suspended.
+            self._write(None)
+
+    def _on_new_items(self) -> None:
+        self._parts.recorder.forget_earlier()
+
     def _sync(self, written: int) -> None:
-        if written > self._synced and self._is_in_call():
+        if written > self._synced and self.is_in_call():
             self._synced = self._written
             self._parts.checkpointer.sync_copies()
             self._context.runtime.connection.check_usable()  # The node's death ends the wait too.

@@ -4,6 +4,9 @@ The steps are one sequence of the call's Attempts (attempts.py). A step adds a S
 function runs, and an End before its caller goes on. In a later attempt, a step takes the position
 of the earlier one with the same fingerprint and objects, and so gets its id and its outcome.
 
+A generator has an OPENED entry and one entry for each item between those two. Its items count only
+with its End, so a step that runs again first discards them with a RETRIED entry.
+
 An entry of format 1 ends before its field `format`, and release 0.5 reads no other.
 """
 
@@ -11,14 +14,15 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import product
+from itertools import chain, product
 from typing import Any, NamedTuple
 
 SEQUENCE = "steps of format 1"
 FORMAT, FORMAT_SINCE = 2, 7
 """The format of new entries, and the cluster version that it needs."""
-STARTED, RETURNED, RAISED, CANCELLED, RETRIED = range(5)
-"""The kinds of entries. After CANCELLED and RETRIED, a step has no outcome."""
+STARTED, RETURNED, RAISED, CANCELLED, RETRIED, OPENED, YIELDED, CLOSED = range(8)
+"""The kinds of entries. After CANCELLED, RETRIED and CLOSED, a step has no outcome. The last three
+are those of a generator, and need format 2."""
 
 
 class Description(NamedTuple):
@@ -52,7 +56,10 @@ class Start(NamedTuple):
 
 
 class End(NamedTuple):
-    """The entry that follows a run. It replaces an earlier one with the same position."""
+    """The entry that follows a run. It replaces an earlier one with the same position.
+
+    The OPENED and YIELDED entries have these fields too, for their part of the run.
+    """
 
     kind: int
     position: int
@@ -72,6 +79,14 @@ class End(NamedTuple):
     """The fields of an exception that have such parts."""
 
 
+class _Place(NamedTuple):
+    """The place of an End or an item in the sequence."""
+
+    rank: int
+    begun: int
+    """The number of steps that had begun by then."""
+
+
 class StepTable:
     """The steps of one attempt. `add` appends an entry to the sequence."""
 
@@ -82,19 +97,22 @@ class StepTable:
         self.starts: dict[int, Start] = {}
         self.ends: dict[int, End] = {}
         """In the order in which the steps have ended."""
-        self._begun_before: dict[int, int] = {}
-        """The number of steps that had begun when each one ended."""
+        self.opened: dict[int, End] = {}
+        self.items: dict[int, list[End]] = {}
+        self._places: dict[tuple[int, int | None], _Place] = {}
+        """By position and index of an item. None stands for the End."""
+        self._count = 0
         for kind, position, *fields in entries:
-            self.ends.pop(position, None)
-            if kind == STARTED:
-                start = Start(kind, position, *fields)
-                rows = map(Description._make, start.objects)
-                objects = (each._replace(traits=(*each.traits,)) for each in rows)
-                self.starts[position] = start._replace(objects=(*objects,))
-            elif kind != RETRIED:
-                self.ends[position] = End(kind, position, *fields)
-                self._begun_before[position] = len(self.starts)
-        self._ranks = {position: rank for rank, position in enumerate(self.ends)}
+            self._load(kind, position, fields)
+        items = (
+            (self.rank(position, index), position, index)
+            for position, entries in self.items.items()
+            if not self.starts[position].outer
+            for index in range(len(entries))
+        )
+        self._unread = deque(sorted(items))
+        """The items that the method has yet to get, in their first order."""
+        self._read_counts: dict[int, int] = {}
         self._unmatched = dict(self.starts)
         self._index = defaultdict[tuple[_Inputs, int | None, int], deque[Start]](deque)
         """By inputs, branch and outer step. None stands for any."""
@@ -102,6 +120,27 @@ class StepTable:
             for inputs in ((each.fingerprint, each.objects), each.fingerprint, None):
                 self._index[inputs, each.branch, each.outer].append(each)
                 self._index[inputs, None, each.outer].append(each)
+
+    def _load(self, kind: int, position: int, fields: list[Any]) -> None:
+        place = _Place(self._count, len(self.starts))
+        self._count += 1
+        self.ends.pop(position, None)
+        if kind == STARTED:
+            start = Start(kind, position, *fields)
+            rows = map(Description._make, start.objects)
+            objects = (each._replace(traits=(*each.traits,)) for each in rows)
+            self.starts[position] = start._replace(objects=(*objects,))
+        elif kind == RETRIED:
+            self.opened.pop(position, None)
+            self.items.pop(position, None)
+        elif kind == OPENED:
+            self.opened[position], self.items[position] = End(kind, position, *fields), []
+        elif kind == YIELDED:
+            self._places[position, len(self.items[position])] = place
+            self.items[position].append(End(kind, position, *fields))
+        else:
+            self._places[position, None] = place
+            self.ends[position] = End(kind, position, *fields)
 
     def _all_unmatched(self, inputs: _Inputs, branch: int | None, outer: int) -> Iterator[Start]:
         starts = self._index.get((inputs, branch, outer))
@@ -144,18 +183,39 @@ class StepTable:
     def add(self, entry: Start | End) -> None:
         self._add(entry[: entry._fields.index("format")] if entry.format == 1 else entry)
 
-    def rank(self, position: int) -> int:
-        """Return the place of a step in the order in which earlier attempts have ended theirs."""
-        return self._ranks.get(position, len(self._ranks) + position)
+    def outcomes(self) -> Iterator[End]:
+        return chain(self.ends.values(), *self.items.values())
 
-    def is_due(self, position: int) -> bool:
-        """Return whether this attempt has taken all steps that had begun when this one ended."""
-        first = self._first_unmatched(None, None, 0)
-        return (
-            first is None
-            or not self.is_strict
-            or first.position > self._begun_before.get(position, 0)
-        )
+    def has_outcome(self, position: int) -> bool:
+        return position in self.ends and self.ends[position].kind in (RETURNED, RAISED)
+
+    def restart(self, position: int) -> None:
+        """Discard the items of an interrupted generator."""
+        del self.opened[position]
+        self.on_read(position, len(self.items.pop(position)))
+        self.add(End(RETRIED, position))
+
+    def on_read(self, position: int, count: int) -> None:
+        """Note that the method needs none of the first items of a generator any more."""
+        self._read_counts[position] = max(count, self._read_counts.get(position, 0))
+        while self._unread:
+            _rank, first, index = self._unread[0]
+            if index >= self._read_counts.get(first, 0):
+                break
+            self._unread.popleft()
+
+    def rank(self, position: int, index: int | None = None) -> int:
+        """Return the place of a step's End or item in the order of the earlier attempts."""
+        if index is None and position not in self.ends:
+            return self._count + position
+        return self._places[position, index].rank
+
+    def is_due(self, position: int, index: int | None = None) -> bool:
+        """Return whether this attempt has taken all steps and items that preceded an entry."""
+        place, first = self._places[position, index], self._first_unmatched(None, None, 0)
+        has_steps = first is None or first.position > place.begun
+        has_items = not self._unread or self._unread[0][0] >= place.rank
+        return (has_steps and has_items) or not self.is_strict
 
     def left_out(self) -> str:
         """Return the name of a step that only an earlier attempt has taken so far, or ""."""

@@ -159,7 +159,7 @@ def roots_of(state: State, call: Callable[[], Any], *, only_named: bool = False)
 
 def keep_code(unfinished: Iterable[Attempts]) -> None:
     """Have later checkpoints keep the classes of recovered outcomes, which are still encoded."""
-    ends = [end for each in unfinished for end in each.steps.ends.values()]
+    ends = [end for each in unfinished for end in each.steps.outcomes()]
     outcomes = [data for end in ends for data in (end.data, end.links, end.fields)]
     stored_code.used.update(stored_code.named_in(outcomes))
 
@@ -170,11 +170,19 @@ class ChangeWatch:
     Args:
         is_deep: read the whole of the inputs, and of the attributes that the step's code names.
             Otherwise the watch reads the first parts of all attributes, at a bounded cost.
+        has_inputs: a watch that is not deep also reads the first parts of the inputs with ==.
     """
 
     def __init__(
-        self, value: Any, transient: Container[str], call: Callable[[], Any], *, is_deep: bool
+        self,
+        value: Any,
+        transient: Container[str],
+        call: Callable[[], Any],
+        *,
+        is_deep: bool,
+        has_inputs: bool = False,
     ) -> None:
+        self._has_inputs = has_inputs or is_deep
         self._value, self._transient, self._call = value, transient, call
         self._names = _names_in(call, type(value)) if is_deep else None
         self._limit = None if is_deep else _MEMBERS_MAX
@@ -192,13 +200,13 @@ class ChangeWatch:
         for name, each in attributes.items():
             if name not in self._transient and (self._names is None or name in self._names):
                 seen[f"self.{name}"] = self._summary_of(each, resources, with_objects=True)
-        if self._names is not None:
+        if self._has_inputs:
             inputs = inputs_of(self._call, is_input=lambda _value: True)
             seen["an argument"] = [
                 self._summary_of(each, resources, with_objects=False)
                 for each in filter(is_value, inputs)
             ]
-            for each in filterfalse(is_value, inputs):
+            for each in filterfalse(is_value, inputs if self._names is not None else ()):
                 seen[id(each)] = self._summary_of(each, resources, with_objects=True)
         return seen
 

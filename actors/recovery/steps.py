@@ -14,7 +14,7 @@ import asyncio
 import inspect
 import types
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Collection, Generator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from hashlib import blake2b
@@ -30,13 +30,14 @@ from zray.protocol.packing import packb
 from zray.serialization.blob import PLAIN
 from zray.serialization.instance_state import EncodedState
 from zray.serialization.start_hook import attributes_of
-from zray.steps import inside, run_unrecorded
+from zray.steps import inside, is_generator, run_unrecorded
 
 from .. import current_task
 from ..execution_context import ExecutionContext
 from ..method_warnings import warn_once
 from .attempt_log import AttemptLog
 from .recorded_clocks import monotonic as _now
+from .step_generators import RunningGenerator, StoredGenerator, share
 from .step_objects import StepObjects
 from .step_outcomes import (
     decode_outcome,
@@ -57,12 +58,15 @@ from .step_parts import (
 )
 from .step_table import (
     CANCELLED,
+    CLOSED,
     FORMAT,
     FORMAT_SINCE,
+    OPENED,
     RAISED,
     RETRIED,
     RETURNED,
     STARTED,
+    YIELDED,
     End,
     Start,
 )
@@ -78,13 +82,18 @@ _CODEC = RunningStep("", position=-1)
 """Pickling may import modules that read the clocks, which only one of two attempts does."""
 
 
-class _Run(NamedTuple):
+class Run(NamedTuple):
+    """One step in one attempt."""
+
     start: Start
     step: RunningStep
     generators: bytes
     call: Callable[[], Any]
     carriers: list[Any]
     """The future that the function has awaited last. It may still have the result."""
+    has_yielded: bool = False
+    released: int = 0
+    """The number of the step's calls that have left with its items."""
 
 
 class _Outcome(NamedTuple):
@@ -110,22 +119,38 @@ class Steps(ABC):
         """The shared parts of each outcome. A retry in place may find them changed."""
         self._resolvers: dict[int, tuple[Resolver, Callable[[], Any]]] = {}
         """Those of the repeated steps that wait for their turn."""
+        self._stopped: list[int] = []
+        """The generators that the method has stopped early since it began its latest step."""
+        self.retries = 0
+        self.held: dict[object, object] = {}
+        """The unfinished generators. The garbage collector must not close their functions first."""
 
     @cached_property
     def _objects(self) -> StepObjects:
-        is_replaying = self._execution is not None and self._execution.info.is_replaying
-        return StepObjects(self._state(), is_replaying=is_replaying)
+        return StepObjects(self._state(), is_replaying=self._is_replaying)
+
+    @property
+    def _is_replaying(self) -> bool:
+        return self._execution is not None and self._execution.info.is_replaying
 
     @abstractmethod
     def _state(self) -> State: ...
 
     @abstractmethod
-    def _is_in_call(self) -> bool:
+    def is_in_call(self) -> bool:
         """Return False after the call has ended, which an asyncio task may outlive."""
 
     @abstractmethod
     def _write(self, step: RunningStep | None) -> Callable[[], None]:
         """Journal the call and its new entries. Return the wait for the disk and the replica."""
+
+    @abstractmethod
+    def _on_item(self, calls: Collection[int]) -> None:
+        """Called after a generator's new entry, with the calls that it has made for that."""
+
+    @abstractmethod
+    def _on_new_items(self) -> None:
+        """Called before an interrupted generator runs again, and may yield other items."""
 
     @abstractmethod
     def _dump_generators(self) -> bytes: ...
@@ -137,22 +162,32 @@ class Steps(ABC):
 
     @calls_user_code
     def run(self, call: Callable[[], Any]) -> Any:
-        """Return the outcome of a step, or a coroutine that does."""
+        """Return the outcome of a step, or a coroutine or a generator that does."""
         if inspect.iscoroutinefunction(call):
             return self._run_async(call, None)
-        start = self._begin(call)
-        if (end := self._attempts.steps.ends.get(start.position)) is not None:
+        start, table = self._begin(call), self._attempts.steps
+        if (opened := table.opened.get(start.position)) is not None:
+            # A finished call may have left its generator suspended.
+            if start.position in table.ends or self._is_replaying:
+                return self._open_stored(self._new_run(start, call), opened)
+            table.restart(start.position)
+            self._on_new_items()
+        if (end := table.ends.get(start.position)) is not None:
             return (
                 self._run_async(call, start) if end.is_awaited else self._repeat(start, end, call)
             )
-        self._write(None)()
+        wait = self._write(None)
+        if not inspect.isasyncgenfunction(call):
+            wait()
         run = self._new_run(start, call)
         try:
-            with inside(run.step), self._running(run), self._watching(run, is_deep=True):
+            with self.own_code(run):
                 box = [call()]  # A variable would count in held_elsewhere().
             # A lambda or a decorator may hide an async function.
             if inspect.iscoroutine(box[0]) or (inspect.isawaitable(box[0]) and _has_loop()):
                 return self._await(run, box.pop)
+            if is_generator(box[0]):
+                return self._open(run, box[0], wait)
             outcome, is_copied = self._encode(run, box)
         except Exception as error:
             self._end(run, RAISED, self._encode_error(run, error), is_awaited=False)()
@@ -162,7 +197,7 @@ class Steps(ABC):
 
     @calls_user_code
     async def _run_async(self, call: Callable[[], Any], start: Start | None) -> Any:
-        if start is None and not self._is_in_call():
+        if start is None and not self.is_in_call():
             return await run_unrecorded(call)
         start, table = start or self._begin(call), self._attempts.steps
         end = table.ends.get(start.position)
@@ -177,16 +212,16 @@ class Steps(ABC):
             return self._repeat(start, end, call)
         if end is not None:  # The method's own timeout or race will cancel it again.
             await asyncio.sleep(end.elapsed_s + _CANCEL_SLACK_S)
-        wait = self._write(None) if self._is_in_call() else None
+        wait = self._write(None) if self.is_in_call() else None
         return await self._await(self._new_run(start, call), call, wait)
 
     @calls_user_code
     async def _await(
-        self, run: _Run, call: Callable[[], Awaitable[Any]], wait: Callable[[], None] | None = None
+        self, run: Run, call: Callable[[], Awaitable[Any]], wait: Callable[[], None] | None = None
     ) -> Any:
         try:
             if wait is not None:
-                await _share(wait)
+                await share(wait)
             with inside(run.step):
                 box = [await self._watched(run, call())]
             outcome, is_copied = self._encode(run, box)
@@ -196,14 +231,14 @@ class Steps(ABC):
             raise
         except Exception as error:
             outcome = self._encode_error(run, error)
-            await _share(self._end(run, RAISED, outcome, is_awaited=True))
+            await share(self._end(run, RAISED, outcome, is_awaited=True))
             raise
-        await _share(self._end(run, RETURNED, outcome, is_awaited=True))
+        await share(self._end(run, RETURNED, outcome, is_awaited=True))
         return self._copy_of(outcome) if is_copied else box[0]
 
-    def _is_due(self, end: End | None) -> bool:
+    def _is_due(self, end: End | None, index: int | None = None) -> bool:
         """Return False while a timer of the method may start a step, as in a hedged request."""
-        if end is None or self._attempts.steps.is_due(end.position):
+        if end is None or self._attempts.steps.is_due(end.position, index):
             return True
         return self._elapsed_s() > end.elapsed_s + _START_SLACK_S
 
@@ -234,34 +269,43 @@ class Steps(ABC):
                 if not self._objects.on_matched(fingerprint, each, description):
                     self._refuse(f"taken the step {name} on objects that it cannot tell apart")
         self._failed, self._call.before_retry = None, self.before_retry
+        self._stopped.clear()
         self._log.outlive_caller(self._call)
         return start
 
-    def _new_run(self, start: Start, call: Callable[[], Any]) -> _Run:
+    def _new_run(self, start: Start, call: Callable[[], Any]) -> Run:
         identity = packb((self._parent_id, start.position, start.fingerprint))
         step = RunningStep(blake2b(identity, digest_size=16).hexdigest(), start.position)
-        return _Run(start, step, self._dump_generators(), call, [])
+        return Run(start, step, self._dump_generators(), call, [])
 
     def _end(
-        self, run: _Run, kind: int, outcome: _Outcome, *, is_awaited: bool
+        self, run: Run, kind: int, outcome: _Outcome, *, is_awaited: bool
     ) -> Callable[[], None]:
-        if not self._is_in_call() or self._context.exiting is not None:
+        if not self._add_end(run, kind, outcome, is_awaited=is_awaited):
             return lambda: None
+        return self._write(run.step)
+
+    def _add_end(self, run: Run, kind: int, outcome: _Outcome, *, is_awaited: bool) -> bool:
+        if not self.is_in_call() or self._context.exiting is not None:
+            return False
+        self._check_calls(run.step)
+        self._add(run, kind, outcome, is_awaited=is_awaited)
+        if kind == CANCELLED:
+            self._context.runtime.hooks.on_unreplayable()  # A replay would have to wait as long.
+        elif not run.start.outer:
+            self._attempts.crashes = 0  # A call that makes progress is no poison.
+        return True
+
+    def _add(self, run: Run, kind: int, outcome: _Outcome, *, is_awaited: bool = False) -> None:
         start, step, before = run.start, run.step, run.generators
-        self._check_side_effects(start, step)
+        self._report_side_effect(start, step)
         generators = b"" if (after := self._dump_generators()) == before else after
         elapsed_s = self._elapsed_s()
         end = End(kind, start.position, b"", is_awaited, generators, step.side_effect, elapsed_s)
         self._attempts.steps.add(end._replace(format=_format(), **outcome._asdict()))
-        if kind == CANCELLED:
-            self._context.runtime.hooks.on_unreplayable()  # A replay would have to wait as long.
-        elif not start.outer:
-            self._attempts.crashes = 0  # A call that makes progress is no poison.
-        return self._write(step)
 
     def _repeat(self, start: Start, end: End, call: Callable[[], Any]) -> Any:
-        if end.side_effect:
-            self._refuse(f"skipped the step {start.name}, which had {end.side_effect}")
+        self._refuse_side_effect(start, end)
         try:
             with inside(_CODEC):
                 deliver = self._decode(end, call)
@@ -277,6 +321,10 @@ class Steps(ABC):
             self._failed = start.position, id(error)
             raise
 
+    def _refuse_side_effect(self, start: Start, end: End) -> None:
+        if end.side_effect:
+            self._refuse(f"skipped the step {start.name}, which had {end.side_effect}")
+
     def _refuse(self, difference: str) -> NoReturn:
         self._log.refuse(difference)
         raise AssertionError
@@ -284,15 +332,20 @@ class Steps(ABC):
     def before_retry(self, error: BaseException, is_in_place: bool) -> None:
         """Let a step run again if the method is retried for its exception, and has taken no other.
 
+        That holds for a generator too if the method has stopped it early, as any exception does.
+
         Args:
             is_in_place: the retry is one for retry_exceptions, which is no new attempt otherwise.
         """
-        if not self._is_in_call():
+        if not self.is_in_call():
             return
         position, error_id = self._failed or (0, 0)
         if error_id in map(id, (error, error.__cause__, error.__context__)):
-            self._attempts.steps.add(End(RETRIED, position))
+            self._stopped.append(position)
+        while self._stopped:
+            self._attempts.steps.add(End(RETRIED, self._stopped.pop()))
             self._write(None)
+        self.retries += 1
         self._resolvers.clear()
         if not is_in_place:
             self._shared.clear()
@@ -303,9 +356,104 @@ class Steps(ABC):
             self._objects.begin_retry()
             self._context.runtime.hooks.on_unreplayable()
 
+    # -- A generator that runs (step_generators.py) ----------------------------------------------
+
+    def _open(self, run: Run, source: Any, wait: Callable[[], None]) -> Any:
+        if _format() < FORMAT:
+            raise errors.UserError(
+                f"the step {run.start.name} is a generator, which needs cluster version"
+                f" {FORMAT_SINCE}: end the upgrade with `zray-node cluster-version --raise`"
+            )
+        self._add(run, OPENED, _Outcome(), is_awaited=inspect.isasyncgen(source))
+        self._on_item(run.step.calls)
+        running = RunningGenerator(self, run, source)
+        return running.asynchronous(wait) if inspect.isasyncgen(source) else running.plain()
+
+    async def await_start(self, run: Run, wait: Callable[[], None]) -> None:
+        if self._order.is_busy:
+            await self._order.turn(self._attempts.steps.rank(run.start.position), lambda: True)
+        await share(wait)
+
+    def resume(self, run: Run) -> Run:
+        """Leave out of the step what the method has drawn from the random generators meanwhile."""
+        return run._replace(generators=self._dump_generators())
+
+    def add_item(self, run: Run, item: Any) -> Any:
+        """Return a copy, because finding the shared parts of each item would search the state."""
+        outcome, copy = self._encode_copy(run, item)
+        self._add(run, YIELDED, outcome)
+        self._on_item(run.step.calls[run.released :])
+        return copy
+
+    def finish(self, run: Run, result: Any) -> tuple[Any, Callable[[], None]]:
+        outcome, copy = self._encode_copy(run, result)
+        return copy, self._end(run, RETURNED, outcome, is_awaited=False)
+
+    def fail(self, run: Run, error: Exception) -> Callable[[], None]:
+        return self._end(run, RAISED, self._encode_error(run, error), is_awaited=False)
+
+    def stop(self, run: Run, kind: int) -> None:
+        """End a generator early, without I/O."""
+        if self._dump_generators() != run.generators:
+            self._context.runtime.hooks.on_unreplayable()  # The journal may never get this entry.
+        if not (kind == CANCELLED and self._call.is_cancelled):
+            self._add_end(run, kind, _Outcome(), is_awaited=False)
+
+    def on_stopped(self, position: int) -> None:
+        table = self._attempts.steps
+        table.on_read(position, len(table.items.get(position, ())))
+        if not table.has_outcome(position):
+            self._stopped.append(position)
+
+    # -- A stored generator ----------------------------------------------------------------------
+
+    def _open_stored(self, run: Run, opened: End) -> Any:
+        start, table = run.start, self._attempts.steps
+        self._refuse_side_effect(start, table.ends.get(start.position, opened))
+        self._repeat_draws(opened)
+        stored = StoredGenerator(self, run)
+        return stored.asynchronous() if opened.is_awaited else stored.plain()
+
+    def count_items(self, run: Run) -> int:
+        return len(self._attempts.steps.items[run.start.position])
+
+    async def await_stored(self, run: Run, index: int | None) -> None:
+        """Wait for the turn of an item, or with None for that of the generator's end."""
+        position, table = run.start.position, self._attempts.steps
+        entry = table.ends.get(position) if index is None else table.items[position][index]
+        if entry is not None and entry.kind in (CANCELLED, CLOSED):
+            # The method's own timeout or race will stop it again.
+            await asyncio.sleep(entry.elapsed_s + _CANCEL_SLACK_S)
+        elif entry is not None:
+            await self._order.turn(table.rank(position, index), partial(self._is_due, entry, index))
+
+    def repeat_item(self, run: Run, index: int) -> Any:
+        position, table = run.start.position, self._attempts.steps
+        table.on_read(position, index + 1)
+        return self._repeat(run.start, table.items[position][index], run.call)
+
+    def repeat_end(self, run: Run) -> Any:
+        start, table = run.start, self._attempts.steps
+        if not table.has_outcome(start.position):
+            self._refuse(
+                f"asked the step {start.name} for more than the {self.count_items(run)} items"
+                " after which an earlier attempt had stopped it"
+            )
+        return self._repeat(start, table.ends[start.position], run.call)
+
+    def repeat_close(self, run: Run) -> None:
+        end = self._attempts.steps.ends.get(run.start.position)
+        if end is not None and end.kind == CLOSED:
+            self._repeat_draws(end)
+
+    def _repeat_draws(self, entry: End) -> None:
+        if entry.generators:
+            with inside(_CODEC):
+                self._load_generators(entry.generators)
+
     # -- Outcomes --------------------------------------------------------------------------------
 
-    def _encode(self, run: _Run, box: list[Any]) -> tuple[_Outcome, bool]:
+    def _encode(self, run: Run, box: list[Any]) -> tuple[_Outcome, bool]:
         """Also return whether each attempt gets a copy, as of a whole attribute or input."""
         state, links = self._state(), b""
         known = map(id, (*attributes_of(state.value).values(), *inputs_of(run.call)))
@@ -316,19 +464,27 @@ class Steps(ABC):
                 encoded, links = self._dump_shared(run, box[0], search)
             else:
                 encoded = state.codec.dumps(box[0])
+        return _Outcome(self._bytes_of(run, encoded), links), is_copied
+
+    def _encode_copy(self, run: Run, value: Any) -> tuple[_Outcome, Any]:
+        with inside(_CODEC):
+            outcome = _Outcome(self._bytes_of(run, self._state().codec.dumps(value)))
+        return outcome, value if type(value) in PLAIN else self._copy_of(outcome)
+
+    def _bytes_of(self, run: Run, encoded: EncodedState) -> bytes:
         if not all(map(self._context.runtime.actors.has_address, encoded.refs)):
             raise errors.SerializationError(
                 f"the result of the step {run.start.name} has an ObjectRef, or the handle of an"
                 " actor that is not durable, which a crash may end: wait for the value inside the"
                 " step"
             )
-        return _Outcome(b"".join(encoded.parts), links), is_copied
+        return b"".join(encoded.parts)
 
     def _copy_of(self, outcome: _Outcome) -> Any:
         with inside(_CODEC):
             return self._state().codec.loads(outcome.data)
 
-    def _encode_error(self, run: _Run, error: Exception) -> _Outcome:
+    def _encode_error(self, run: Run, error: Exception) -> _Outcome:
         self._failed = run.start.position, id(error)
         with inside(_CODEC):
             data, actor = encode_error(error), self._state().value
@@ -344,14 +500,14 @@ class Steps(ABC):
                 return _Outcome(data)
         return _Outcome(data, links, b"".join(encoded.parts))
 
-    def _search(self, run: _Run, held: Held) -> Search | None:
+    def _search(self, run: Run, held: Held) -> Search | None:
         """Return the search that has found parts of an outcome in the state or the inputs."""
         if not held.parts:
             return None
         roots = roots_of(self._state(), run.call, only_named=not held.has_holder)
         return search if (search := Search(held.parts, roots)).found() else None
 
-    def _dump_shared(self, run: _Run, value: Any, search: Search) -> tuple[EncodedState, bytes]:
+    def _dump_shared(self, run: Run, value: Any, search: Search) -> tuple[EncodedState, bytes]:
         codec = self._state().codec
         encoded, links, parts = dump_shared(value, search, codec, self._objects.is_client)
         if links and _format() < FORMAT:
@@ -383,7 +539,17 @@ class Steps(ABC):
     # -- Side effects ----------------------------------------------------------------------------
 
     @contextmanager
-    def _running(self, run: _Run) -> Generator[None]:
+    def own_code(self, run: Run) -> Generator[None]:
+        with inside(run.step), self._running(run), self._watching(run, is_deep=True):
+            yield
+
+    @calls_user_code
+    async def await_own_code(self, run: Run, awaitable: Awaitable[Any]) -> Any:
+        with inside(run.step):
+            return await self._watched(run, awaitable)
+
+    @contextmanager
+    def _running(self, run: Run) -> Generator[None]:
         """Run a step's own code, up to its end or its next await."""
         execution = self._execution
         assert execution is not None
@@ -395,9 +561,11 @@ class Steps(ABC):
             execution.step = outer
 
     @contextmanager
-    def _watching(self, run: _Run, *, is_deep: bool) -> Generator[None]:
+    def _watching(self, run: Run, *, is_deep: bool) -> Generator[None]:
         value, transient, _codec = self._state()
-        watch = ChangeWatch(value, transient, run.call, is_deep=is_deep)
+        # A deep watch for each item would cost quadratic time if the method collects the items.
+        is_bounded = run.has_yielded or not is_deep
+        watch = ChangeWatch(value, transient, run.call, is_deep=not is_bounded, has_inputs=is_deep)
         try:
             yield
         finally:
@@ -406,7 +574,7 @@ class Steps(ABC):
 
     @calls_user_code
     @types.coroutine
-    def _watched(self, run: _Run, awaitable: Awaitable[Any]) -> Generator[Any, Any, Any]:
+    def _watched(self, run: Run, awaitable: Awaitable[Any]) -> Generator[Any, Any, Any]:
         """Do as `await` does. The method's other tasks may change the actor in between."""
         iterator, error, is_watched = awaitable.__await__(), None, False
         with ExitStack() as deep_watch:
@@ -433,10 +601,12 @@ class Steps(ABC):
             return False
         return all(each is own or each.done() for each in execution.info.tasks or ())
 
-    def _check_side_effects(self, start: Start, step: RunningStep) -> None:
+    def _check_calls(self, step: RunningStep) -> None:
         routes = map(self._context.runtime.session.actors.by_number.get, step.calls)
         if any(route is not None and route.is_journaled for route in routes):
             step.side_effect = "called a journaled actor without waiting for the reply"
+
+    def _report_side_effect(self, start: Start, step: RunningStep) -> None:
         if not step.side_effect:
             return
         if (outer := current_task.step()) is not None:
@@ -465,11 +635,6 @@ def _has_loop() -> bool:
     except RuntimeError:
         return False
     return True
-
-
-async def _share(wait: Callable[[], None]) -> None:
-    await asyncio.sleep(0)
-    wait()
 
 
 class _CompletionOrder:

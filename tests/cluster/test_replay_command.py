@@ -1,5 +1,6 @@
 """Tests `zray-node replay`, which shows and replays an actor's journal."""
 
+import asyncio
 import subprocess
 from pathlib import Path
 
@@ -93,6 +94,35 @@ def test_replay_runs_no_step_again(node, tmp_path):
     path.unlink()
     found = replay("reader", "--dir", probes.node_directory())
     assert found.stdout.count("-> 'before'") == 2, found.stdout + found.stderr
+
+
+@pytest.mark.slow
+def test_replay_gives_a_generator_step_its_items(node, tmp_path):
+    def lines(path):
+        yield from path.read_text().split()
+        return "end"
+
+    async def lines_async(path):
+        for each in lines(path):
+            yield each
+
+    async def read_async(path):
+        return [each async for each in zray.step(lines_async, path)]
+
+    @zray.remote(recovery="replay", name="lines")
+    class Reader:
+        def read(self, path):
+            def with_result():
+                yield (yield from zray.step(lines, path))
+
+            return next(zray.step(lines, path)), *with_result(), *asyncio.run(read_async(path))
+
+    (path := tmp_path / "lines").write_text("a b")
+    reader = Reader.remote()
+    zray.get(reader.read.remote(path), timeout=20)
+    path.unlink()
+    found = replay("lines", "--dir", probes.node_directory())
+    assert "-> ('a', 'a', 'b', 'end', 'a', 'b')" in found.stdout, found.stdout + found.stderr
 
 
 @pytest.mark.slow

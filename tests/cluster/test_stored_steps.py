@@ -1,7 +1,7 @@
 """Finishes methods with steps in a later run of their program.
 
 stored_steps.tar.xz has the directory that the first run of PROGRAM has left, and the other archives
-that of SEATS in each format of steps. Never write one again.
+that of SEATS in each format of steps, and that of TOKENS. Never write one again.
 """
 
 from pathlib import Path
@@ -131,6 +131,68 @@ for name, plane in planes.items():
         assert first == second
 """
 
+TOKENS = """
+import asyncio, os, sys, time, zray
+
+def model(name, *, fails=False):
+    yield {"run": open("run").read()}
+    if name:
+        with open(name + ".ids", "a") as file:
+            print(zray.get_runtime_context().step_id, file=file)
+    if fails:
+        raise KeyError(open("run").read())
+    yield {"run": open("run").read()}
+
+async def async_model():
+    for each in model(""):
+        yield each
+
+async def read_async():
+    return [each["run"] async for each in zray.step(async_model)]
+
+def hang_in_first_run(name):
+    open(name + ".hangs", "w").close()
+    while open("run").read() == "first":
+        time.sleep(0.1)
+
+class Chat:
+    def __init__(self, name):
+        self.name, self.rows = name, []
+
+    def answer(self, hangs):
+        self.rows += [each["run"] for each in zray.step(model, "")] + asyncio.run(read_async())
+        self.rows.append(next(zray.step(model, ""))["run"])
+        try:
+            for each in zray.step(model, "", fails=True):
+                self.rows.append(each["run"])
+        except KeyError as error:
+            self.rows += error.args
+        for index, each in enumerate(zray.step(model, self.name) if hangs else ()):
+            self.rows.append(each["run"])
+            if index == 1:
+                zray.step(hang_in_first_run, self.name)
+
+    def read(self):
+        return self.rows
+
+open("run", "w").write(sys.argv[1])
+zray.init("local", num_cpus=1)
+chats = {"key": zray.KeyedActors(Chat, name="keys", shards=1, durable="data")["key"]}
+for name in ("state", "replay"):
+    options = dict(name=name, recovery=name, durable="data", num_cpus=0)
+    chats[name] = zray.remote(Chat).options(**options).remote(name)
+for name, chat in chats.items():
+    if sys.argv[1] == "first":
+        chat.answer.remote(False), chat.answer.remote(True)
+        while not os.path.exists(name + ".hangs"):
+            time.sleep(0.05)
+    else:
+        rows = zray.get(chat.read.remote())
+        assert rows == ["first"] * 14 + ["second"] * 2, rows
+        first, second = open(name + ".ids")
+        assert first == second
+"""
+
 pytestmark = pytest.mark.slow
 
 
@@ -157,3 +219,12 @@ def test_the_steps_of_objects_match_in_each_stored_format(place, format):
         place.drive(SEATS, "second", format)
     else:
         assert REFUSAL in place.launch(SEATS, "second", format).communicate(timeout=90)[1]
+
+
+@pytest.mark.mandatory
+def test_stored_generators_repeat_their_items_and_an_interrupted_one_runs_again(place):
+    place.unpack(Path(__file__).with_name("stored_tokens.tar.xz"))
+    if PYTHON == FIRST_PYTHON:
+        place.drive(TOKENS, "second")
+    else:
+        assert REFUSAL in place.launch(TOKENS, "second").communicate(timeout=90)[1]

@@ -108,6 +108,10 @@ class InteractionLog:
             else:
                 self._earlier[label].append(result)
 
+    def forget_earlier(self) -> None:
+        """Serve no more calls from an earlier attempt, because their arguments may differ now."""
+        self._earlier.clear()
+
     def pin_earlier(self, call: JournaledCall) -> None:
         """Pin the objects that an earlier attempt has read."""
         self._pins.pin_arguments(call.arguments)

@@ -8,7 +8,7 @@ checkpoint. Nothing is sent or submitted.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from itertools import chain
 from typing import Any
 
@@ -36,7 +36,7 @@ from ..state_store import restore_rows
 from ..step_objects import StepObjects
 from ..step_outcomes import decode_outcome
 from ..step_parts import Resolver, UnresolvedError
-from ..step_table import CANCELLED
+from ..step_table import CANCELLED, CLOSED, End
 from ..step_values import State, name_of_step, roots_of
 
 
@@ -139,27 +139,44 @@ class Stepper:
     def _replay_step(self, call: Callable[[], Any]) -> Any:
         """Return the next outcome of a function. Changed code may pass it other inputs."""
         name, starts, ends = name_of_step(call), self._steps.starts, self._steps.ends
-        own = [x for x in starts.values() if x.name == name and not x.outer and x.position in ends]
+        opened = self._steps.opened
+        named = (x for x in starts.values() if x.name == name and not x.outer)
+        own = [x for x in named if x.position in ends or x.position in opened]
         described = (*map(self._objects.describe, self._objects.of(call)),)
         fitting = (each for each in own if each.objects == described)
-        end = next((ends.pop(each.position) for each in chain(fitting, own)), None)
-        if end is None or end.kind == CANCELLED:
-            raise errors.ReplayError(f"the journal has no outcome of the step {name}")
-        if end.generators:
-            rng_state.load_rng_state(end.generators)
-        if resolver := Resolver(end.links) if end.links else None:
-            resolver.look(roots_of(State(self.value, (), self._codec), call))
-        try:
-            deliver = decode_outcome(end, self._codec, resolver)
-        except UnresolvedError as error:
-            raise errors.ReplayError(
-                f"the replay has got an outcome of the step {name} {error}"
-            ) from None
+        position = next((each.position for each in chain(fitting, own)), 0)
+        end = ends.pop(position, None)
+        if (first := opened.pop(position, None)) is not None:
+            _load_draws(first)
+            items = self._replay_items(call, self._steps.items[position], end)
+            return _as_async(items) if first.is_awaited else items
+        deliver = self._outcome_of(call, end)
 
         async def deliver_later() -> Any:
             return deliver()
 
-        return deliver_later() if end.is_awaited else deliver()
+        return deliver_later() if end is not None and end.is_awaited else deliver()
+
+    def _replay_items(
+        self, call: Callable[[], Any], items: list[End], end: End | None
+    ) -> Generator[Any, None, Any]:
+        for each in items:
+            yield self._outcome_of(call, each)()
+        return self._outcome_of(call, end)()
+
+    def _outcome_of(self, call: Callable[[], Any], end: End | None) -> Callable[[], Any]:
+        name = name_of_step(call)
+        if end is None or end.kind in (CANCELLED, CLOSED):
+            raise errors.ReplayError(f"the journal has no outcome of the step {name}")
+        _load_draws(end)
+        if resolver := Resolver(end.links) if end.links else None:
+            resolver.look(roots_of(State(self.value, (), self._codec), call))
+        try:
+            return decode_outcome(end, self._codec, resolver)
+        except UnresolvedError as error:
+            raise errors.ReplayError(
+                f"the replay has got an outcome of the step {name} {error}"
+            ) from None
 
     def _create(self, segment: JournalContents) -> ReplayStep:
         cls = self._version_of(segment).cls
@@ -226,6 +243,16 @@ class Stepper:
             step.error = error
         finally:
             global_state.in_stepper = False
+
+
+def _load_draws(entry: End) -> None:
+    if entry.generators:
+        rng_state.load_rng_state(entry.generators)
+
+
+async def _as_async(items: Iterable[Any]) -> AsyncIterator[Any]:
+    for each in items:
+        yield each
 
 
 def _digests(step: ReplayStep, *, has_origin: bool) -> list[int]:

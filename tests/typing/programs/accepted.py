@@ -239,3 +239,18 @@ as_sequence: MutableSequence[str] = zray.StoredList(["a"])
 as_mapping: MutableMapping[str, int] = zray.StoredDict([("a", 1)])
 
 make: Callable[[int], ObjectRef[float]] = scale.remote
+
+
+def words(text: str) -> Iterator[str]:
+    yield from text.split()
+
+
+async def tokens(prompt: str) -> AsyncIterator[int]:
+    yield len(prompt)
+
+
+async def read_steps() -> None:
+    assert_type(zray.step(words, "a b"), Iterator[str])
+    assert_type(zray.step(tokens, "a"), AsyncIterator[int])
+    async for token in zray.step(tokens, prompt="a"):
+        assert_type(token, int)

@@ -1,5 +1,7 @@
 """What a type checker must call an error: each line marked so, and no other."""
 
+from collections.abc import AsyncIterator
+
 import zray
 
 
@@ -95,3 +97,12 @@ zray.method(request_id="r1")  # error
 zray.KeyedActors(Plain, name="plain", request_ttl="1 day")  # error
 zray.set_progress()  # error
 zray.get_runtime_context().progress = 1  # error
+
+
+async def tokens(prompt: str) -> AsyncIterator[int]:
+    yield len(prompt)
+
+
+async def read_steps() -> None:
+    zray.step(tokens, 1)  # error
+    await zray.step(tokens, "a")  # error

@@ -9,6 +9,7 @@ import zray
 from tests.cluster.durable_methods import create, get
 from tests.waiting import wait_until
 from zray.actors.recovery.step_table import StepTable
+from zray.errors import UserError
 from zray.protocol import version
 
 pytestmark = pytest.mark.usefixtures("node")
@@ -31,3 +32,14 @@ def test_a_step_has_the_old_format_until_the_cluster_version_is_raised():
         assert get(actor.run.remote(body, 6)) == (True, [6, 7])
         wait_until(lambda: "cluster-version --raise" in stderr.getvalue())
     assert get(actor.run.remote(body, 7)) == (True, [8, 10])
+
+
+def test_a_generator_is_refused_until_the_cluster_version_is_raised():
+    def body(_self, cluster_version):
+        version.use(cluster_version)
+        return [*zray.step(lambda: (each for each in "ab"))]
+
+    actor = create("state")
+    with pytest.raises(UserError, match=r"is a generator, which needs cluster version 7.*--raise"):
+        get(actor.run.remote(body, 6))
+    assert get(actor.run.remote(body, 7)) == ["a", "b"]
