@@ -375,7 +375,7 @@ class Steps(ABC):
         await share(wait)
 
     def resume(self, run: Run) -> Run:
-        """Leave out of the step what the method has drawn from the random generators meanwhile."""
+        """Keep the method's own draws from putting the random generators into the next entry."""
         return run._replace(generators=self._dump_generators())
 
     def add_item(self, run: Run, item: Any) -> Any:

@@ -414,6 +414,23 @@ def test_a_retry_runs_the_generator_again_that_its_exception_has_ended(kind, is_
     assert (seen, len({*world.step_ids})) == (world.answers[-2:], 1)
 
 
+@PLAIN
+def test_the_generator_of_a_failed_attempt_does_not_end_the_step_of_the_retry(kind, world):
+    def body(_self):
+        kept, seen = vars(threading.current_thread()).setdefault("earlier", []), []
+        for each in (items := zray.step(tokens, world, "ab", "a")):
+            seen.append(each)
+            if world.mark("failed"):
+                kept.append(items)
+                raise ConnectionError
+            kept.clear()
+            zray.step(int)
+        return seen
+
+    method = create(kind).run.options(max_task_retries=2, retry_exceptions=True)
+    assert get(method.remote(body)) == world.answers[2:]
+
+
 # -- The second run yields other items -----------------------------------------------------------
 
 
@@ -717,7 +734,7 @@ def test_an_item_that_cannot_last_ends_the_step_with_an_error(kind, make, world)
         return first
 
     assert run(kind, body) == world.answers[0]
-    assert world.questions == ["a", "closed"]
+    assert (world.questions, len({*world.step_ids})) == (["a", "closed"], 1)
 
 
 @BOTH

@@ -145,4 +145,32 @@ STEPS = (
         "True",
         "tests/whitebox/cluster/test_step_formats.py",
     ),
+    Fault(
+        "generator steps: the items of an interrupted run count as the whole",
+        "actors/recovery/steps.py",
+        "if start.position in table.ends or self._is_replaying:",
+        "if True:",
+        "tests/cluster/test_step_generators.py -k interrupted_generator",
+    ),
+    Fault(
+        "generator steps: a break ends the step only when asyncio closes it",
+        "actors/recovery/step_generators.py",
+        "lambda _watch: self._on_dropped()",
+        "lambda _watch: None",
+        "tests/cluster/test_step_generators.py -k up_to_an_early_stop",
+    ),
+    Fault(
+        "generator steps: a new item gets the reply for a lost one",
+        "actors/recovery/actor_steps.py",
+        "self._parts.recorder.forget_earlier()",
+        "pass",
+        "tests/cluster/test_step_generators.py -k reply_for_a_lost",
+    ),
+    Fault(
+        "generator steps: an item overtakes that of a slower reader",
+        "actors/recovery/step_table.py",
+        "(has_steps and has_items)",
+        "has_steps",
+        "tests/cluster/test_step_generators.py -k first_order",
+    ),
 )
