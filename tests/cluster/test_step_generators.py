@@ -607,9 +607,12 @@ def test_two_generators_may_alternate(kind, world):
 
 @ASYNC
 def test_concurrent_generators_and_steps_keep_their_first_order(kind, world):
+    async def pause():
+        return await asyncio.sleep(random.random() / 50, "step")
+
     async def generate():
         for _ in range(10):
-            await asyncio.sleep(random.random() / 50)
+            await pause()
             yield world.ask("item")
 
     async def body(_self, ledger):
@@ -621,7 +624,7 @@ def test_concurrent_generators_and_steps_keep_their_first_order(kind, world):
 
         async def ask():
             for _ in range(5):
-                seen.append(await zray.step(asyncio.sleep, random.random() / 25, "step"))
+                seen.append(await zray.step(pause))
 
         seen = []
         await asyncio.gather(read(True), read(False), read(False))
