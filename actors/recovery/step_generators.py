@@ -149,6 +149,7 @@ class RunningGenerator(_GeneratorStep):
                     except StopAsyncIteration:
                         break
                     item = self._add_item(item)
+                    await self._await_delivery()
                     with self._method_code():
                         sent = yield item
                     self._refuse_send(sent)
@@ -165,6 +166,15 @@ class RunningGenerator(_GeneratorStep):
         finally:
             self._release()
         await share(wait)
+
+    async def _await_delivery(self) -> None:
+        """Wait as an outcome does in share(), so that the method gets both in journal order."""
+        try:
+            await asyncio.sleep(0)
+        except asyncio.CancelledError:
+            if self._is_in_attempt():
+                self._steps.withdraw_item(self._run)
+            raise
 
     @calls_user_code
     async def _close_async(self) -> None:

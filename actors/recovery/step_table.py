@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 SEQUENCE = "steps of format 1"
 FORMAT, FORMAT_SINCE = 2, 7
 """The format of new entries, and the cluster version that it needs."""
-STARTED, RETURNED, RAISED, CANCELLED, RETRIED, OPENED, YIELDED, CLOSED = range(8)
-"""The kinds of entries. After CANCELLED, RETRIED and CLOSED, a step has no outcome. The last three
-are those of a generator, and need format 2."""
+STARTED, RETURNED, RAISED, CANCELLED, RETRIED, OPENED, YIELDED, CLOSED, WITHDRAWN = range(9)
+"""The kinds of entries. After CANCELLED, RETRIED and CLOSED, a step has no outcome. The last four
+are those of a generator, and need format 2. WITHDRAWN removes an item that the method never got."""
 
 
 class Description(NamedTuple):
@@ -138,6 +138,8 @@ class StepTable:
         elif kind == YIELDED:
             self._places[position, len(self.items[position])] = place
             self.items[position].append(End(kind, position, *fields))
+        elif kind == WITHDRAWN:
+            self.items[position].pop()
         else:
             self._places[position, None] = place
             self.ends[position] = End(kind, position, *fields)

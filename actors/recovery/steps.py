@@ -66,6 +66,7 @@ from .step_table import (
     RETRIED,
     RETURNED,
     STARTED,
+    WITHDRAWN,
     YIELDED,
     End,
     Start,
@@ -384,6 +385,9 @@ class Steps(ABC):
         self._add(run, YIELDED, outcome)
         self._on_item(run.step.calls[run.released :])
         return copy
+
+    def withdraw_item(self, run: Run) -> None:
+        self._add(run, WITHDRAWN, _Outcome())
 
     def finish(self, run: Run, result: Any) -> tuple[Any, Callable[[], None]]:
         outcome, copy = self._encode_copy(run, result)

@@ -663,6 +663,56 @@ def test_a_generator_that_has_timed_out_times_out_again(kind, where, world):
     assert world.questions == ["a"]
 
 
+@ASYNC
+def test_a_repeat_lacks_the_item_that_a_timeout_has_kept_from_the_method(kind, world):
+    async def generate():
+        for each in tokens(world):
+            yield each
+
+    async def body(_self):
+        seen = []
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                async for each in zray.step(generate):
+                    seen.append(each)
+                    delay_s = 0.2 if world.has("crashed") else 0
+                    timeout.reschedule(asyncio.get_running_loop().time() + delay_s)
+        zray.step(int)
+        world.crash()
+        return seen
+
+    assert get(create(kind).run.remote(body)) == world.answers[:1]
+    assert world.questions == ["a", "b"]
+
+
+@ASYNC
+def test_an_item_does_not_overtake_an_outcome_that_precedes_it_in_the_journal(kind, world):
+    async def body(_self):
+        async def generate():
+            world.mark("waiting")
+            yield await gate.wait()
+
+        async def read():
+            async for _each in zray.step(generate):
+                seen.append("item")
+
+        async def ask():
+            await zray.step(open_gate)
+            seen.append("outcome")
+
+        async def open_gate():
+            await world.reach("waiting")
+            gate.set()
+
+        seen, gate = [], asyncio.Event()
+        await asyncio.gather(read(), ask())
+        zray.step(len, seen)
+        world.crash()
+        return seen
+
+    assert get(create(kind).run.remote(body)) == ["outcome", "item"]
+
+
 @BOTH
 def test_a_deadline_does_not_stop_a_generator(kind, world):
     def generate():
