@@ -27,7 +27,7 @@ from zray import errors
 from zray.protocol import knobs, version
 from zray.serialization.instance_state import EncodedState, Memo
 from zray.serialization.module_sources import is_users_class
-from zray.stored_collections import Cell, StoredCollection, saving
+from zray.stored_collections import SINCE, Cell, StoredCollection, saving
 
 from ..method_warnings import warn_once
 from ..recovery.step_parts import held_elsewhere
@@ -38,8 +38,6 @@ from .item_reader import ItemReader, UndoLog, bytes_of
 from .shard_store import ShardStore
 from .turn import ActiveKey
 
-_SINCE = 7
-"""The cluster version that stored collections need."""
 _ID_BYTES = 8
 _KEPT_WARNING = knobs.counts(100)
 """A key warns if more items than this stay in memory between its calls."""
@@ -198,7 +196,7 @@ class KeyItems(ItemReader):
             for collection in [*islice(found.values(), count, None)]:
                 count += 1
                 if (rows := collection._rows) is None:
-                    if refusal := version.missing_for(f"a {type(collection).__name__}", _SINCE):
+                    if refusal := version.missing_for(f"a {type(collection).__name__}", SINCE):
                         raise errors.SerializationError(refusal)
                 elif rows is not self:
                     text = f"a stored collection belongs to {rows.label}: assign a copy() of it"
