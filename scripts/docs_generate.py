@@ -399,7 +399,8 @@ def combinations_page() -> str:
         "tests/behaviour",
         "A feature works if the actor's kind and its recovery mode both have it, whether the caller"
         " is on the actor's node, on another node or a remote driver. Any other combination raises"
-        " an error when the actor is created, or in `subscribe()`, `watch()` or `upgrade()`.",
+        " an error when the actor is created, or in `subscribe()`, `watch()` or `upgrade()`."
+        " A request id and `set_progress()` are refused at the call.",
         "",
         *("## Kinds of actor", ""),
         *table(("kind", "meaning", "recovery modes"), kinds),

@@ -348,10 +348,10 @@ class StoredDict(StoredCollection, MutableMapping[K, V]):
     def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), /) -> None: ...
     @overload
     def __init__(
-        self: StoredDict[str, V],
-        items: Mapping[str, V] | Iterable[tuple[str, V]] = (),
+        self: StoredDict[str, T],
+        items: Mapping[str, T] | Iterable[tuple[str, T]] = (),
         /,
-        **named: V,
+        **named: T,
     ) -> None: ...
     def __init__(self, items: Any = (), /, **named: Any) -> None:
         self._resizes = 0
