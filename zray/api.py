@@ -241,6 +241,8 @@ def cancel(
         )
     client = single.client
     client.connection.check_usable()
+    if client.hooks.turns is not None:
+        client.hooks.turns.before_effect("cancel a task, a call or a timer")
     stop = partial(client.tasks.cancel, single, force=force, recursive=recursive)
     if client.lock._is_owned() and client.connection.is_reentered():
         client.deferred.add(stop, returns=0)

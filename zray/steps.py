@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import contextmanager
 from functools import partial
@@ -58,8 +59,12 @@ def step(function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> 
 @calls_user_code
 def run_unrecorded(call: Callable[[], Any]) -> Any:
     with inside(running := RunningStep(os.urandom(16).hex())):
-        result = call()
-    if is_generator(result):
+        box = [call(), object()]
+    # A generator that has other readers, or has begun, is a value like any other.
+    is_only_here = sys.getrefcount(box[0]) == sys.getrefcount(box[1])
+    result = box[0]
+    has_begun = inspect.isgenerator(result) and inspect.getgeneratorstate(result) != "GEN_CREATED"
+    if is_generator(result) and is_only_here and not has_begun:
         generate = _generate_inside if inspect.isgenerator(result) else _generate_async_inside
         return generate(running, result)
     return _await_inside(running, result) if inspect.iscoroutine(result) else result

@@ -49,6 +49,11 @@ _VALUE, _LINKS = b"v", b"l"
 _UUID, _DATE, _LONG_INT, _DIGEST = range(1, 5)
 _NAME_BYTES = 64
 """A longer packed key is replaced with its hash, because LMDB limits the key of a row."""
+_LOST_ORDER = (
+    "the order of the keys",
+    "Lookups still work, and a loop from either end runs up to the gap. Copy those items into a new"
+    " StoredDict",
+)
 _ABSENT: Any = object()
 
 
@@ -125,16 +130,18 @@ class StoredCollection:
             self._deleted.add(cell)
         self._changes += 1
 
-    def _lost(self, part: str) -> errors.DurabilityError:
+    def _lost(
+        self, part: str, advice: str = "Assign it again or delete it"
+    ) -> errors.DurabilityError:
         owner = "" if self._rows is None else f" of {self._rows.label}"
         reason = f"{part} of a {type(self).__name__}{owner} is lost, as after a salvage"
-        text = f"{reason}. Assign it again or delete it, or else clear() the collection"
+        text = f"{reason}. {advice}, or else clear() the collection"
         return errors.DurabilityError(text, reason=reason)
 
-    def _reduce_with(self, *header: Any) -> tuple[Any, ...] | None:
-        """Return the form for the state of a key, or None for any other stored value."""
+    def _reduce_with(self, *header: Any) -> tuple[Any, ...]:
+        """Return the form for the state of a key. Any other stored value has all items."""
         if (inline_cells := saving.get()) is None:
-            return None
+            return type(self), *self.__reduce__()[1:]
         cells = inline_cells(self)  # This assigns the id.
         return type(self), (), (self._id, cells, *header)
 
@@ -320,7 +327,7 @@ class StoredList(StoredCollection, MutableSequence[T]):
     def __reduce__(self) -> tuple[Any, ...]:
         return list, (), None, iter(self)
 
-    def _reduce_stored(self) -> tuple[Any, ...] | None:
+    def _reduce_stored(self) -> tuple[Any, ...]:
         return self._reduce_with(self._first, self._length)
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
@@ -388,7 +395,7 @@ class StoredDict(StoredCollection, MutableMapping[K, V]):
     def _links(self, name: bytes) -> tuple[bytes, bytes, K]:
         links: tuple[bytes, bytes, K] = self._get(_LINKS + name, is_cached=False)
         if links is _ABSENT:
-            raise self._lost("the order of the keys")
+            raise self._lost(*_LOST_ORDER)
         return links
 
     def __setitem__(self, key: K, value: V) -> None:
@@ -430,7 +437,7 @@ class StoredDict(StoredCollection, MutableMapping[K, V]):
             if not is_forward:
                 previous, following = following, previous
             if previous != last or not left:  # A salvage has brought back older links.
-                raise self._lost("the order of the keys")
+                raise self._lost(*_LOST_ORDER)
             yield key
             name, last, left = following, name, left - 1
         raise RuntimeError("dictionary changed size during iteration")
@@ -481,7 +488,7 @@ class StoredDict(StoredCollection, MutableMapping[K, V]):
     def __reduce__(self) -> tuple[Any, ...]:
         return dict, (), None, None, iter(self.items())
 
-    def _reduce_stored(self) -> tuple[Any, ...] | None:
+    def _reduce_stored(self) -> tuple[Any, ...]:
         return self._reduce_with(self._head, self._tail, self._length)
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
@@ -549,7 +556,7 @@ def _plain(key: Any) -> Any:
     if not hasattr(key, "__index__") or type(key).__hash__ is None:
         raise TypeError(
             f"a {type(key).__name__} can't be a key of a StoredDict: use a str, bytes, an int, a"
-            " float, None, a UUID, a date, or a tuple of those"
+            " float, None, a UUID, a date without a time, or a tuple of those"
         )
     number = int(operator.index(key))
     return number if number.bit_length() < 64 else ExtType(_LONG_INT, hex(number).encode())

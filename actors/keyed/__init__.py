@@ -17,8 +17,9 @@ Files (P = pure state machine, S = does I/O):
     suspects.py        P  finds a waiting call that keeps killing the shard
     key_methods.py     S  resolves the methods of the user's class
     activations.py     S  loads, saves and evicts the instances of keys
-    items.py           S  writes the rows of stored collections, and keeps snapshots of them
+    items.py           S  writes the rows of stored collections
     item_reader.py     S  reads those rows
+    undo_log.py        P  keeps their old versions for read-only methods
     requests.py        S  the rows of answers to request ids
     deletions.py       S  deletes expired answers and dropped collections in slices
     open_calls.py      S  the rows of unfinished calls

@@ -230,8 +230,7 @@ class Activations:
         """Write the rows of a key's state. Its timers have been committed."""
         key, store, state = turn.key, self._store, b"".join(encoded.parts)
         if key.items is not None:
-            has_transients = key.transient is not None and key.transient.substitutes
-            key.items.save(may_have_holders=bool(turn.activation.tasks or has_transients))
+            key.items.save()
         if encoded.kinds and not self._has_resources:
             self._has_resources = any(map(_has_reducer, encoded.kinds))
         if not turn.was_active and key.state and key.state != state and key.items is None:

@@ -7,7 +7,7 @@ time. The hub deletes them in slices, because one large deletion would hold up a
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import islice
 from math import inf
 
@@ -27,7 +27,7 @@ _TIME = struct.Struct(">d")
 """Positive times sort as these bytes do."""
 _SLICE_ROWS = knobs.tunes(1024, tiny=2)
 """The rows that a shard deletes before its keys get to run."""
-_MARKERS_PER_SLICE = 64
+_MARKERS_PER_SCAN = 64
 _DELAY_S = 0.05
 """The rows that come due within this time share a slice and its commit."""
 
@@ -45,6 +45,7 @@ class Deletions:
         self._unmarked: list[bytes] = []
         self._unmarked_due = 0.0
         """The answers since the last checkpoint share one marker, which has the latest time."""
+        self._written_rows = 0
         if store.has_rows(DELETION):
             hub.soon(self._sweep)
 
@@ -66,9 +67,11 @@ class Deletions:
         self._hub.at(_now() + _DELAY_S, self._sweep)
 
     def keep_pace(self, written_rows: int) -> None:
-        """Let a large write pay for as many deletions, so that the file cannot grow without end."""
-        if written_rows > _SLICE_ROWS:
-            self._delete_due(written_rows)
+        """Let writes pay for deletions (amortization), so that the file cannot grow for ever."""
+        self._written_rows += written_rows
+        if self._written_rows > _SLICE_ROWS:
+            self._delete_due(2 * self._written_rows)  # Each row may have a marker of its own.
+            self._written_rows = 0
 
     def _wake_at(self, due: float) -> None:
         at = min(self._clock.to_monotonic(due) + _DELAY_S, _now() + RESUME_CHECK_S)
@@ -88,10 +91,17 @@ class Deletions:
         elif due < inf:
             self._wake_at(due)
 
+    def _markers(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the markers in the order of their times. Rows may change meanwhile."""
+        start = b""
+        while markers := [*islice(self._store.scan(DELETION, start), _MARKERS_PER_SCAN)]:
+            yield from markers
+            start = markers[-1][0] + b"\0"
+
     def _delete_due(self, budget: int) -> bool:
         """Delete about this many rows, and return whether any was due."""
         store, now, left = self._store, _TIME.pack(self._clock.now()), budget
-        for marker, value in [*islice(store.scan(DELETION), _MARKERS_PER_SLICE)]:
+        for marker, value in self._markers():
             if left <= 0 or marker[: _TIME.size] > now:
                 break
             rows, prefix = unpackb(value), marker[_TIME.size :]

@@ -16,9 +16,8 @@ from .database import ITEM, slot_of
 
 if TYPE_CHECKING:
     from .shard_store import ShardStore
+    from .undo_log import UndoLog
 
-UndoLog = dict[bytes, bytes | None]
-"""The rows of a collection as they were before later commits, by cell."""
 _INDEX_BIAS = 1 << 63
 """Negative indices sort before the others."""
 _SAMPLED_ITEMS = knobs.tunes(2)
@@ -30,8 +29,10 @@ class ItemReader:
 
     def __init__(self, store: ShardStore, packed: bytes) -> None:
         self.store, self.packed = store, packed
-        self.ids: dict[bytes, UndoLog] = {}
-        """The collections in its stored state. Only a snapshot has entries in their logs."""
+        self.ids: set[bytes] = set()
+        """The collections in its stored state."""
+        self.snapshots: dict[bytes, tuple[UndoLog, int]] = {}
+        """For a read-only method, the log of each collection and the number of its snapshot."""
         self.collections: list[StoredCollection] = []
 
     @cached_property
@@ -51,16 +52,19 @@ class ItemReader:
             loading.reset(token)
 
     def on_loaded(self, collection: StoredCollection, /) -> None:
-        self.ids[collection._id] = {}
+        self.ids.add(collection._id)
         self.collections.append(collection)
 
     def read(self, collection: bytes, cell: Cell, /) -> bytes | None:
         name = bytes_of(cell)
         with self.store.flush_lock:
-            if (log := self.ids.get(collection)) is None:
+            if collection not in self.ids:
                 raise errors.UserError(self.why_ended())
             data = self.store.read(self.prefix + collection + name)
-        return log.get(name, data)  # A write fills the log first, so none can show in between.
+        if collection not in self.snapshots:
+            return data
+        log, number = self.snapshots[collection]
+        return log.read(number, name, data)  # A write fills the log first, so none shows between.
 
     def why_ended(self) -> str:
         return (

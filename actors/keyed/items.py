@@ -8,16 +8,17 @@ the background (deletions.py).
 Separate pickles would part what Python shares. So an item stays *inline*, in the state's own
 pickle, for as long as it shares a mutable object with the state or with another item. The same
 holds if it has a collection or a counted reference, for which only the state has the bookkeeping.
+An item that something outside the state still refers to, such as a thread, stays in the cache.
 
-A read-only method may wait while its key commits. It reads a snapshot, because each write first
-copies the old row for it (an undo log).
+A read-only method may wait while its key commits. It reads a snapshot (undo_log.py).
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
+from copy import copy
 from functools import lru_cache, partial
 from itertools import islice
 from types import BuiltinFunctionType, FunctionType, MethodType
@@ -27,6 +28,7 @@ from zray import errors
 from zray.protocol import knobs, version
 from zray.serialization.instance_state import EncodedState, Memo
 from zray.serialization.module_sources import is_users_class
+from zray.serialization.sentinels import named_objects
 from zray.stored_collections import SINCE, Cell, StoredCollection, saving
 
 from ..method_warnings import warn_once
@@ -34,9 +36,10 @@ from ..recovery.step_parts import held_elsewhere
 from ..recovery.step_values import is_atom
 from .database import ITEM
 from .deletions import Deletions
-from .item_reader import ItemReader, UndoLog, bytes_of
+from .item_reader import ItemReader, bytes_of
 from .shard_store import ShardStore
 from .turn import ActiveKey
+from .undo_log import UndoLog
 
 _ID_BYTES = 8
 _KEPT_WARNING = knobs.counts(100)
@@ -50,9 +53,10 @@ class _Item(NamedTuple):
 
     collection: StoredCollection
     cell: Cell
+    value: Any
     data: bytes
-    parts: Collection[int]
-    """The id() of each mutable object in it."""
+    is_held: bool
+    """Whether something else refers to a mutable object in it."""
 
 
 class Items:
@@ -62,15 +66,13 @@ class Items:
         self.store, self.deletions = store, deletions
         self.is_used = store.has_rows(ITEM)
         """False spares the shards of all other classes some work."""
-        self.undo_logs: dict[bytes, dict[KeyItems, UndoLog]] = {}
+        self.undo_logs: dict[bytes, UndoLog] = {}
         """Those of the running read-only methods, by the prefix of a collection."""
         deletions.delete_item = self.write
 
     def write(self, prefix: bytes, cell: bytes, data: bytes | None = None) -> None:
-        if prefix in self.undo_logs:
-            old = self.store.read(prefix + cell)
-            for log in self.undo_logs[prefix].values():
-                log.setdefault(cell, old)
+        if (log := self.undo_logs.get(prefix)) is not None:
+            log.before_write(cell, self.store.read(prefix + cell))
         self.store.put(prefix + cell, data)
 
     def decode(self, key: ActiveKey, state: bytes) -> Any:
@@ -85,19 +87,15 @@ class Items:
     def encode(self, key: ActiveKey) -> EncodedState:
         """Pickle the state of a key, and prepare the rows that KeyItems.save() writes."""
         found: dict[int, StoredCollection] = {}
-        memo: Memo | None = {} if self.is_used else None
         token = saving.set(partial(_on_pickled, found, {}))
         try:
-            encoded = self.store.codec.encode(key.value, key.transient, memo)
+            encoded = self.store.codec.encode(key.value, key.transient)
             if not found and key.items is None:
                 return encoded
-            if memo is None:
-                self.is_used = True
-                return self.encode(key)
-            key.items = key.items or KeyItems(self, key)
-            if inline := key.items.prepare(found, memo):
+            self.is_used, key.items = True, key.items or KeyItems(self, key)
+            if inline := key.items.prepare(found):
                 saving.set(partial(_on_pickled, found, inline))
-                encoded = self.store.codec.encode(key.value, key.transient, {})
+                encoded = self.store.codec.encode(key.value, key.transient)
             return encoded
         finally:
             saving.reset(token)
@@ -128,6 +126,8 @@ class KeyItems(ItemReader):
         super().__init__(shard.store, key.packed)
         self._shard, self._key = shard, key
         self._items: list[_Item] = []
+        self._next_ids: set[bytes] = set()
+        """Those in the encoded state. A shutdown hook may clear() a collection before save()."""
         self._inline: dict[int, dict[Cell, Any]] = {}
         self._writes: list[tuple[bytes, Cell, bytes | None]] = []
 
@@ -135,8 +135,8 @@ class KeyItems(ItemReader):
         super().on_loaded(collection)
         self._shard.is_used = True
         if self._key.is_copy:
-            logs = self._shard.undo_logs.setdefault(self.prefix + collection._id, {})
-            logs[self] = self.ids[collection._id]
+            log = self._shard.undo_logs.setdefault(self.prefix + collection._id, UndoLog())
+            self.snapshots[collection._id] = log, log.open()
 
     # -- At the end of a turn --------------------------------------------------------------------
 
@@ -144,47 +144,53 @@ class KeyItems(ItemReader):
     def has_changes(self) -> bool:
         return bool(self._writes)
 
-    def prepare(
-        self, found: dict[int, StoredCollection], state: Memo
-    ) -> dict[int, dict[Cell, Any]]:
+    def prepare(self, found: dict[int, StoredCollection]) -> dict[int, dict[Cell, Any]]:
         """Pickle the cached cells, and return the inline ones by the id() of their collection.
 
         Args:
             found: the collections in the state. Those in its items are added.
-            state: the objects in the rest of the state.
         """
         instance, store = self._key.value, self._shard.store
         items = self._items = []
         inline = self._inline = {}
-        owners: dict[int, tuple[_Item, Any]] = {}
+        owners: dict[int, _Item] = {}
         memos = []  # They keep the ids of temporary objects in use.
+        state: Memo | None = None
         for collection in self._each_of(found):
-            for cell, value in [*collection._cache.items()]:
+            cached = collection._cache
+            # Reference counts prove most items unshared, which saves a search of the state.
+            held = held_elsewhere([*cached.values()], (cached,), instance)
+            if held.has_holder and state is None:
+                store.codec.encode(instance, self._key.transient, state := Memo())
+            for cell, value in [*cached.items()]:
                 encoded = store.codec.dump_item(value, instance, memo := Memo())
                 parts = _mutable_parts(memo) if memo else {}
-                items.append(item := _Item(collection, cell, b"".join(encoded.parts), (*parts,)))
+                is_held = held.has_holder and not held.parts.keys().isdisjoint(parts)
+                item = _Item(collection, cell, value, b"".join(encoded.parts), is_held)
                 is_inline = id(instance) in memo or (
                     bool(encoded.kinds)
                     and (
                         any(issubclass(each, StoredCollection) for each in encoded.kinds)
                         or any(map(store.refs.needs, encoded.refs))
+                        or (object in encoded.kinds and _has_unnamed_sentinel(memo, type(instance)))
                     )
                 )
                 for part in parts:
-                    first, its_value = owners.setdefault(part, (item, value))
-                    if first is not item:
-                        inline.setdefault(id(first.collection), {})[first.cell] = its_value
-                    is_inline |= first is not item or part in state
+                    if (first := owners.setdefault(part, item)) is not item:
+                        inline.setdefault(id(first.collection), {})[first.cell] = first.value
+                    is_inline |= first is not item or part in (state or ())
                 if is_inline:
                     inline.setdefault(id(collection), {})[cell] = value
+                items.append(item)
                 memos.append(parts)
         self.collections = [*found.values()]
+        self._next_ids = {each._id for each in self.collections}
         self._writes = [
             (each._id, cell, None) for each in self.collections for cell in each._deleted
         ]
         self._writes += (
             (collection._id, cell, data)
-            for collection, cell, data, _parts in items
+            for collection, cell, _value, data, _is_held in items
             if collection._loaded.get(cell) != data and cell not in inline.get(id(collection), ())
         )
         return inline
@@ -205,42 +211,24 @@ class KeyItems(ItemReader):
                     raise errors.SerializationError(self.why_ended())
                 yield collection
 
-    def save(self, *, may_have_holders: bool) -> None:
-        """Write the prepared rows, and empty the caches.
-
-        Args:
-            may_have_holders: an asyncio task or a transient attribute may still change an item.
-        """
-        shard, ids = self._shard, {each._id for each in self.collections}
+    def save(self) -> None:
+        """Write the prepared rows, and empty the caches."""
+        shard = self._shard
         for collection_id, cell, data in self._writes:
             shard.write(self.prefix + collection_id, bytes_of(cell), data)
-        for dropped in self.ids.keys() - ids:
+        for dropped in self.ids - self._next_ids:
             shard.deletions.add_collection(self.prefix + dropped)
         shard.deletions.keep_pace(len(self._writes))
-        if ids != self.ids.keys():
-            self.ids = {each: {} for each in ids}
-        inline, self._inline = self._inline, {}
-        mutable = [
-            each
-            for each in (self._items if may_have_holders else ())
-            if each.parts and each.cell not in inline.get(id(each.collection), ())
-        ]
-        values = [each.collection._cache.get(each.cell) for each in mutable]
+        self.ids = self._next_ids
         for collection in self.collections:
-            collection._rows, collection._cache = self, {**inline.get(id(collection), {})}
+            collection._rows, collection._cache = self, {**self._inline.get(id(collection), {})}
             collection._loaded, collection._deleted = {}, set()
-        if mutable:
-            self._keep_held(mutable, values)
+        for collection, cell, value, data, is_held in self._items:
+            if is_held and cell not in collection._cache:
+                collection._cache[cell], collection._loaded[cell] = value, data
         if sum(len(each._cache) for each in self.collections) > _KEPT_WARNING:
             self._warn_of_kept()
-        self.collections, self._items, self._writes = [], [], []
-
-    def _keep_held(self, items: list[_Item], values: list[Any]) -> None:
-        held = held_elsewhere(values, (), self._key.value)
-        for item, value in zip(items, values, strict=True) if held.has_holder else ():
-            if not held.parts.keys().isdisjoint(item.parts):
-                item.collection._cache[item.cell] = value
-                item.collection._loaded[item.cell] = item.data
+        self.collections, self._items, self._inline, self._writes = [], [], {}, []
 
     def _warn_of_kept(self) -> None:
         knobs.reached("_KEPT_WARNING")
@@ -253,26 +241,39 @@ class KeyItems(ItemReader):
 
     def close(self) -> None:
         """End the collections, because the instance leaves memory."""
-        logs = self._shard.undo_logs
-        for prefix in map(self.prefix.__add__, self.ids) if self._key.is_copy else ():
-            del logs[prefix][self]
-            if not logs[prefix]:
-                del logs[prefix]
-        self.ids, self.collections, self._items, self._inline, self._writes = {}, [], [], {}, []
+        for collection_id, (log, number) in self.snapshots.items():
+            log.close(number)
+            if not log.is_open:
+                del self._shard.undo_logs[self.prefix + collection_id]
+        self.ids, self.collections, self._items, self._inline, self._writes = set(), [], [], {}, []
 
 
 def _mutable_parts(memo: Memo) -> dict[int, Any]:
     parts = {key: each for key, (_index, each) in memo.items() if type(each) not in _SCALARS}
     for key, each in [*parts.items()]:
-        if (is_mutable := _is_mutable_kind(type(each))) is not True:
+        is_mutable = _is_mutable_kind(type(each))
+        if is_mutable is False or (is_mutable is None and _is_singleton(each)):
             parts.pop(key, None)
-            if is_mutable is False:
-                parts.pop(id(getattr(each, "__dict__", None)), None)
+            parts.pop(id(getattr(each, "__dict__", None)), None)
     return parts
 
 
+def _has_unnamed_sentinel(memo: Memo, cls: type) -> bool:
+    """Return whether an item has an object() that a load would replace with a new one."""
+    named = {*map(id, named_objects(cls).values())}
+    return any(type(each) is object and key not in named for key, (_index, each) in memo.items())
+
+
+def _is_singleton(value: Any) -> bool:
+    """Return whether a pickle finds this object again, as it does a logger or a time zone."""
+    try:
+        return copy(value) is value
+    except TypeError:  # Only the reducers of cloudpickle can handle it.
+        return False
+
+
 def _is_mutable(kind: Any) -> bool | None:
-    """Return None for a library's object that may be a singleton. Its __dict__ then decides."""
+    """Return None for a library's object that may be a singleton."""
     options = getattr(kind, "__dataclass_params__", None)
     if is_atom(kind) or issubclass(kind, _FROZEN) or (options is not None and options.frozen):
         return False

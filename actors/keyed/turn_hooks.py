@@ -143,6 +143,8 @@ class TurnHooks:
     def attempts_of(self, turn: Turn) -> TurnAttempts:
         if turn.attempts is None:
             turn.attempts = self._new_attempts(turn)
+            if turn.key.is_copy:
+                turn.attempts.advice = "A repeat reads the newest state of its key: call it again"
         return turn.attempts
 
     def running_attempts(self, turn: Turn) -> Attempts:

@@ -237,8 +237,9 @@ class TurnWaits:
 
     def _open_if_due(self) -> bool:
         waits = self.interleaving.waits.copy()
+        waiting = {each.key.packed for each in waits if not each.key.is_copy}
         # A read-only method may be waiting for the very turn whose wait it has interrupted.
-        holds_up_others = self._has_other_work({x.key.packed for x in waits}) or (
+        holds_up_others = self._has_other_work(waiting) or (
             any(each.key.is_copy for each in waits) and bool(self._fibers.gated)
         )
         with self._runtime.lock:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from zray import errors
 from zray.protocol import knobs, messages
+from zray.protocol.method_names import READ_ONLY_GROUP
 from zray.protocol.rows import ActorStart
 from zray.protocol.sizes import truncated
 from zray.protocol.specs import NEW, ROLLBACK, CodeChange, UpgradeSpec
@@ -55,7 +56,7 @@ class Upgrades:
         """Implement __zray_upgrade__. Return the reason if the actor cannot be upgraded."""
         executor, changes = instance.executor, instance.code_changes
         groups = {each.concurrency_group for each in spec.methods.values()}
-        if unknown := groups - instance.mailbox.groups.keys():
+        if unknown := groups - {READ_ONLY_GROUP, *instance.mailbox.groups}:
             return f"it has no concurrency group {min(unknown)!r}, and an upgrade keeps its options"
         revision = 1 + (instance.version.revision if instance.version else 0)
         change = changes.to(NEW, upgrade=spec, revision=revision, failure="", is_pending=True)

@@ -51,6 +51,13 @@ NewCall = tuple[bytes, SentCall]
 class AttemptLog:
     """The attempts of one actor's calls. Only the thread that runs those calls may use it."""
 
+    advice = (
+        "Let outputs depend only on the state, the arguments and recorded values: time.time() is"
+        " recorded, and zray.step() records any other, such as datetime.now(), a file or a task's"
+        " result"
+    )
+    """What the user can do about a repeat that differs."""
+
     def __init__(
         self,
         context: ExecutionContext,
@@ -314,9 +321,7 @@ class AttemptLog:
         return self._error(
             f"a repeated attempt of {self.label} has {attempts.refusal}",
             attempts,
-            "Let outputs depend only on the state, the arguments and recorded values: time.time()"
-            " is recorded, and zray.step() records any other, such as datetime.now(), a file or a"
-            " task's result",
+            self.advice,
         )
 
     # -- Failures --------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import contextmanager
 from threading import get_ident
@@ -29,12 +30,22 @@ if TYPE_CHECKING:
     from .steps import Run, Steps
 
 
-class _GeneratorStep:
+class _GeneratorStep(ABC):
     """The rules for the reader, which are the same in every attempt."""
 
     def __init__(self, steps: Steps, run: Run) -> None:
         self._steps, self._run, self._retries = steps, run, steps.retries
         self._has_stopped = False
+
+    @calls_user_code
+    def plain(self) -> Generator[Any, Any, Any]:
+        generator = self._generate()
+        next(generator)  # An unstarted generator would not notice its close().
+        return generator
+
+    @abstractmethod
+    def _generate(self) -> Generator[Any, Any, Any]:
+        """Yield None, and then the items."""
 
     def _watching_drop(self, generator: AsyncGenerator[Any, Any]) -> AsyncGenerator[Any, Any]:
         """After a `break`, asyncio closes a generator in a task that an output may precede."""
@@ -96,7 +107,7 @@ class RunningGenerator(_GeneratorStep):
         self._source, self._is_closing = source, False
 
     @calls_user_code
-    def plain(self) -> Generator[Any, Any, Any]:
+    def _generate(self) -> Generator[Any, Any, Any]:
         self._hold(self._source)
         try:
             try:
@@ -117,8 +128,11 @@ class RunningGenerator(_GeneratorStep):
 
     @calls_user_code
     def _items(self) -> Generator[Any, Any, Any]:
-        self._resume()
+        item = None
         while True:
+            with self._method_code():
+                sent = yield item
+            self._refuse_send(sent)
             self._check_reader()
             with self._own_code():
                 try:
@@ -126,9 +140,6 @@ class RunningGenerator(_GeneratorStep):
                 except StopIteration as end:
                     return end.value
             item = self._add_item(item)
-            with self._method_code():
-                sent = yield item
-            self._refuse_send(sent)
 
     def asynchronous(self, wait: Callable[[], None]) -> AsyncGenerator[Any, Any]:
         """`wait` returns after the disk and the replica have the step's Start."""
@@ -234,8 +245,11 @@ class StoredGenerator(_GeneratorStep):
     """Passes on the items that an earlier attempt has journaled."""
 
     @calls_user_code
-    def plain(self) -> Generator[Any, Any, Any]:
+    def _generate(self) -> Generator[Any, Any, Any]:
         with self._reading() as count:
+            with self._refusing_throw():
+                sent = yield None
+            self._refuse_send(sent)
             for index in range(count):
                 self._check_reader()
                 item = self._steps.repeat_item(self._run, index)

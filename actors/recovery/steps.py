@@ -14,7 +14,7 @@ import asyncio
 import inspect
 import types
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Generator
+from collections.abc import AsyncIterable, Awaitable, Callable, Collection, Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from hashlib import blake2b
@@ -467,8 +467,20 @@ class Steps(ABC):
             if search := self._search(run, held):
                 encoded, links = self._dump_shared(run, box[0], search)
             else:
-                encoded = state.codec.dumps(box[0])
+                encoded = self._dump_plain(run, box[0])
         return _Outcome(self._bytes_of(run, encoded), links), is_copied
+
+    def _dump_plain(self, run: Run, result: Any) -> EncodedState:
+        try:
+            return self._state().codec.dumps(result)
+        except errors.SerializationError as error:
+            if not isinstance(result, Iterator | AsyncIterable):
+                raise
+            raise errors.SerializationError(
+                f"the step {run.start.name} has returned a stream ({type(result).__name__}), which"
+                " cannot be pickled: pass zray.step() a generator function that opens the stream"
+                " and yields its items"
+            ) from error
 
     def _encode_copy(self, run: Run, value: Any) -> tuple[_Outcome, Any]:
         with inside(_CODEC):

@@ -134,6 +134,15 @@ def test_a_read_sees_the_committed_state_and_the_progress_while_its_key_waits(tr
     assert get([*trips["a"].entries.remote()]) == log
 
 
+def test_a_read_overtakes_a_call_that_waits_for_its_argument(trips):
+    gate, booking = begin_booking(trips["a"])
+    chained = [trips["a"].set.remote(booking), trips["a"].set.remote("last")]
+    assert get(trips["a"].status.remote()) == ("new", [], {"done": 1})
+    gate.open.remote()
+    get(chained)
+    assert get(trips["a"].status.remote())[1] == ["booking", "booked", None, "last"]
+
+
 def test_a_plain_wait_still_keeps_the_writes_of_other_keys_out(node):
     trips = zray.KeyedActors(Trip, name="plain", shards=1)
     askers = zray.KeyedActors(Asker, name="askers", shards=1)
@@ -182,6 +191,21 @@ def test_a_read_may_wait_for_the_running_call_of_its_key(node):
     trips.close()
 
 
+@pytest.mark.slow
+def test_a_read_may_wait_for_a_task_that_calls_its_key(node):
+    @zray.remote
+    def write_later(trip, gate):
+        get(gate.wait.remote())
+        return get(trip.set.remote("written"))
+
+    trips, gate = zray.KeyedActors(Trip, name="awaited", shards=1), Gate.remote()
+    read = trips["a"].outcome_of.remote([write_later.remote(trips["a"], gate)])
+    get(trips["a"].status.remote())
+    gate.open.remote()
+    assert get(read) is None
+    trips.close()
+
+
 def test_a_task_and_its_pipelined_reads_get_their_answers(trips):
     get(trips["a"].set.remote("x"))
     read = zray.remote(lambda trip: get([trip.status.remote() for _ in range(300)]))
@@ -193,7 +217,8 @@ def test_a_task_and_its_pipelined_reads_get_their_answers(trips):
     [
         ("call an actor", lambda self: me().set.remote("x")),
         ("set a timer", lambda self: me().set.options(after=0).remote("x")),
-        ("cancel a timer", lambda self: zray.cancel(self.timer)),
+        ("cancel .* a timer", lambda self: zray.cancel(self.timer)),
+        ("cancel a task", lambda self: zray.cancel(zray.put(1))),
         ("take a step", lambda self: zray.step(print)),
         ("start a task", lambda self: zray.remote(lambda: 1).remote()),
         ("start a task or an actor", lambda self: Gate.remote()),

@@ -148,6 +148,16 @@ def test_without_a_journal_a_generator_keeps_its_whole_protocol(world):
     assert len({*world.step_ids} - {"None"}) == 3
 
 
+def test_without_a_journal_a_step_returns_a_generator_that_exists_already():
+    def primed():
+        next(echo := (lambda: (yield (yield)))())
+        return echo
+
+    numbers = (each for each in range(3))
+    assert [next(zray.step(lambda: numbers)) for _ in range(3)] == [0, 1, 2]
+    assert zray.step(primed).send(5) == 5
+
+
 # -- Ends and crashes ----------------------------------------------------------------------------
 
 
@@ -291,6 +301,21 @@ def test_a_repeat_gets_the_items_up_to_an_early_stop(kind, how, world):
     is_cleaned = how == "close" or "async" not in kind
     assert world.questions == ["a", "b", "closed"][: 2 + is_cleaned]
     assert len({*world.step_ids}) == 1
+
+
+@BOTH
+def test_a_generator_that_is_closed_before_its_first_item_has_ended(kind, world):
+    def open_stream():
+        world.ask("open")
+        return tokens(world)
+
+    async def body(_self, _step):
+        zray.step(open_stream).close()
+        zray.step(len, "")
+        world.crash()
+
+    run(kind, body)
+    assert world.questions == ["open"]
 
 
 @ASYNC
@@ -767,6 +792,18 @@ def test_the_cost_is_linear_while_the_method_collects_the_items(kind):
 
 
 # -- Refusals ------------------------------------------------------------------------------------
+
+
+@ASYNC
+def test_a_stream_that_a_coroutine_returns_is_refused_with_advice(kind, world):
+    async def open_stream():
+        return as_async(tokens)(world)
+
+    async def body(_self, _step):
+        await zray.step(open_stream)
+
+    with pytest.raises(SerializationError, match="a generator function that opens the stream"):
+        run(kind, body)
 
 
 @BOTH

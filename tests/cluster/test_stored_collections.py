@@ -1,9 +1,15 @@
 """Tests zray.StoredList and zray.StoredDict as attributes of keys."""
 
 import asyncio
+import collections
 import dataclasses
+import functools
+import io
+import logging
 import os
+import random
 import threading
+import zoneinfo
 
 import numpy as np
 import pytest
@@ -42,6 +48,8 @@ class Counted:
 
 
 class Chat:
+    MISSING = object()
+
     def __init__(self, name):
         self.log, self.users = zray.StoredList(), zray.StoredDict()
 
@@ -134,6 +142,60 @@ def test_shared_objects_stay_shared(key, share, change):
     assert key(lambda self: self.log[0].count) == 2
 
 
+@pytest.mark.parametrize(
+    "make",
+    [random.Random, np.random.RandomState, io.BytesIO, collections.deque, ValueError, object],
+)
+def test_shared_objects_of_libraries_stay_shared(key, make):
+    def share(self):
+        self.first, second = make(), make()
+        self.log += [self.first, [second], [second]]
+
+    def are_shared(self):
+        return self.log[0] is self.first, self.log[1][0] is self.log[2][0]
+
+    key(share)
+    assert key(are_shared) == (True, True)
+    key.reload()
+    assert key(are_shared) == (True, True)
+
+
+@functools.cache
+def first_item(chat):
+    return chat.log[0]
+
+
+def test_an_item_that_is_held_outside_the_state_keeps_its_changes(key):
+    def count(self):
+        first_item(self)["user"].count += 1
+
+    key.do("self.log.append({'user': User()})")
+    for _ in range(3):
+        key(count)
+    key.reload()
+    assert key(lambda self: self.log) == [{"user": User(3)}]
+
+
+class Flusher(Chat):
+    def __ray_shutdown__(self):
+        self.log.clear()
+
+
+def test_the_changes_of_a_shutdown_hook_delete_no_items(node):
+    def leave(self):
+        self.log.append("last")
+        zray.actor.exit_actor()
+
+    key = Key(zray.KeyedActors(Flusher, name="flushers", shards=1))
+    key.do("self.log.append('first')")
+    with pytest.raises(zray.errors.ActorDiedError):
+        key(leave)
+    # A large write deletes all rows that are due.
+    key(lambda self: self.log.extend(range(5000)), key="b")
+    assert key(lambda self: self.log) == ["first", "last"]
+    key.chats.close()
+
+
 def test_a_collection_may_be_an_item(key):
     key.do("self.users['ann'] = zray.StoredList([1])")
     key.reload()
@@ -163,7 +225,8 @@ def append(self, item):
 def test_only_many_shared_mutable_items_cause_a_warning(key):
     def share_frozen(self):
         self.plan = Plan("x")
-        self.log += [[self.plan, np.dtype("f4"), User] for _ in range(200)]
+        singletons = logging.getLogger("chat"), zoneinfo.ZoneInfo("UTC"), self.MISSING
+        self.log += [[self.plan, np.dtype("f4"), User, *singletons] for _ in range(200)]
 
     warning = "items of a stored collection of Chat are pickled after each call"
     with printed() as output:
@@ -242,16 +305,30 @@ def test_a_timer_and_a_step_get_copies(key):
         zray.get_runtime_context().current_actor.run.options(after=0.1).remote(append, self.log)
         copy = zray.step(lambda: self.log)
         self.log.append("late")
-        return type(copy), copy
+        return copy
 
-    assert key(schedule) == (list, ["early"])
+    assert key(schedule) == ["early"]
     wait_until(lambda: key(lambda self: self.log) == ["early", "late", ["early"]])
+    assert key(lambda self: type(self.log[2])) is list
 
 
 def crash_once(path):
     if not path.exists():
         path.touch()
         os._exit(1)
+
+
+def test_a_repeat_gets_the_collections_that_its_step_has_created(key, tmp_path):
+    def load(self, path):
+        self.log, self.users = zray.step(lambda: (zray.StoredList([1]), zray.StoredDict(a=2)))
+        zray.step(crash_once, path)
+
+    key(load, tmp_path / "crashed")
+    assert key(lambda self: (type(self.log), type(self.users))) == (
+        zray.StoredList,
+        zray.StoredDict,
+    )
+    assert key(lambda self: (self.log, self.users)) == ([1], {"a": 2})
 
 
 def test_a_repeat_gets_the_item_that_its_step_has_returned(key, tmp_path):

@@ -40,16 +40,37 @@ STORED_ITEMS = (
     Fault(
         "stored items: an item stops sharing an object with the state",
         _ITEMS,
-        "first is not item or part in state",
+        "first is not item or part in (state or ())",
         "first is not item",
         _FAULTS,
     ),
     Fault(
         "stored items: a read-only method sees later commits",
         "actors/keyed/item_reader.py",
-        "return log.get(name, data)",
+        "return log.read(number, name, data)",
         "return data",
         _FAULTS,
+    ),
+    Fault(
+        "stored items: an item that a thread holds leaves the cache",
+        _ITEMS,
+        "if is_held and cell not in collection._cache:",
+        "if False:",
+        "tests/cluster/test_stored_collections.py -k outside_the_state",
+    ),
+    Fault(
+        "stored items: a shutdown hook decides which collections are deleted",
+        _ITEMS,
+        "self.ids - self._next_ids",
+        "self.ids - {each._id for each in self.collections}",
+        "tests/cluster/test_stored_collections.py -k shutdown_hook",
+    ),
+    Fault(
+        "stored items: only a large write pays for deletions",
+        _DELETIONS,
+        "self._written_rows += written_rows",
+        "self._written_rows = written_rows",
+        "tests/whitebox/test_backlog.py -k keep_pace",
     ),
     Fault(
         "stored items: a dropped collection keeps its rows",
@@ -70,7 +91,7 @@ STORED_ITEMS = (
         _DELETIONS,
         "if store.has_rows(DELETION):",
         "if False:",
-        "tests/cluster/test_stored_items.py -k stored_fixture",
+        "tests/whitebox/cluster/test_stored_items.py -k stored_fixture",
     ),
     Fault(
         "stored items: a deletion ends after its first slice",

@@ -138,3 +138,17 @@ def test_a_collection_of_any_size_is_dropped_at_once_and_deleted_in_slices(monke
         scenario.simulate_script(script, 1, "scripts/test and the name of this test", tiny=False)
     assert drops[1] < BESIDE_MAX * drops[0]
     assert max(slices) == 500
+
+
+@pytest.mark.parametrize("items", [1, 100])
+def test_the_deletions_keep_pace_with_small_writes(monkeypatch, items):
+    def script(cluster):
+        with cluster.driver(cluster.start(4, {"near": 1})):
+            setting = Setting(cluster, "key")
+            zray.get([setting.chat.run.remote(backlog.fill, items) for _ in range(3000 // items)])
+            assert zray.get(setting.chat.run.remote(backlog.count_rows, ITEM)) < 1500
+            setting.open_gate()
+
+    monkeypatch.setattr(Deletions, "_sweep", lambda _deletions: None)  # It is too slow under load.
+    with shrunk({"actors.keyed.deletions._SLICE_ROWS": 500}):
+        scenario.simulate_script(script, 1, "scripts/test and the name of this test", tiny=False)

@@ -41,7 +41,7 @@ from zray.errors import ActorExit
 from zray.options.table import ActorOptions, MethodOptions, holds_devices
 from zray.protocol import knobs, version
 from zray.protocol.limits import OPTION_BYTES_MAX as OPTION_BYTES_MAX  # A released name.
-from zray.protocol.method_names import SHARD_CODE
+from zray.protocol.method_names import READ_ONLY_GROUP, SHARD_CODE
 from zray.protocol.specs import JOURNALED, ActorSpec, Lifecycle, MethodSpec, RestartSpec
 from zray.remote_function import (
     CalledWithOptions,
@@ -101,7 +101,8 @@ class ClassInfo:
             of_keys = ClassInfo(vars(cls)["instance_class"])
             self.read_only = of_keys.read_only
             for name, spec in of_keys.methods.items():
-                self.methods[name] = spec._replace(concurrency_group="")
+                group = READ_ONLY_GROUP if name in self.read_only else ""
+                self.methods[name] = spec._replace(concurrency_group=group)
             self.methods[SHARD_CODE] = MethodSpec(1, _DEFAULT, "")
             return
         for name, member in inspect.getmembers(cls, callable):

@@ -41,6 +41,7 @@ most implementations only when they run.
     restore.py          Restores or recovers GCS tables in a subprocess.
     state.py            `state`: lists and verifies durable state.
     state_files.py      Reads a durable directory without changing it.
+    state_losses.py     Finds the keys whose items a salvage may have lost.
     state_salvage.py    Copies the last good state to a new directory.
     status.py           `status` and `why`.
 """

@@ -39,6 +39,8 @@ CLIENT = "client"
 """The option with which a gateway names the client of a call, as [key name, connection id]."""
 REQUEST, REQUEST_SINCE = "request", 7
 """The option with the id by which a key recognizes a repeat, and the cluster version for it."""
+READ_ONLY_GROUP = "__zray_read_only__"
+"""The concurrency group of a key's read-only methods. Their calls need no order in the caller."""
 DISCONNECT_HOOK = "__zray_disconnect__"
 """The method that a gateway calls after the connection of a client has ended."""
 STORE_SUBSCRIPTIONS = "__zray_store_subscriptions__"
@@ -146,6 +148,7 @@ def _decode(field: MethodField) -> CallTarget:
     if is_shared:
         return CallTarget(name, group, options, None, field, field, None, is_awaited)
     name = sys.intern(name)  # The cache has an entry for each key.
+    group = "" if group == READ_ONLY_GROUP else group  # The shard's own class decides that.
     if (request_id := options.get(REQUEST)) is not None:
         options[REQUEST] = True  # All requests share one entry in the table of methods.
     method, shared = method_field(name, group, options), options or _NO_OPTIONS

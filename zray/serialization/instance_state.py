@@ -128,9 +128,13 @@ class _BuiltInPickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         kind = value if issubclass(type(value), type) else type(value)
-        if self.takes_collections and kind.__module__ == _STORED and REDUCE_STORED in vars(kind):
+        if self.takes_collections and _is_collection(kind):
             return NotImplemented if kind is value else getattr(value, REDUCE_STORED)()
         raise _NotBuiltInError
+
+
+def _is_collection(kind: type) -> bool:
+    return kind.__module__ == _STORED and REDUCE_STORED in vars(kind)
 
 
 _idle_picklers: list[_BuiltInPickler] = []
@@ -139,12 +143,12 @@ _REUSED_BYTES = 1024
 
 
 def _dump_built_in(state: Any, memo: Memo | None = None, *, is_item: bool = False) -> bytes | None:
-    """Return None if a value needs a reducer. The state of a key comes with a memo."""
+    """Return None if a value needs a reducer."""
     try:
         pickler = _idle_picklers.pop()
     except IndexError:
         pickler = _BuiltInPickler()
-    pickler.takes_collections = memo is not None and not is_item
+    pickler.takes_collections = not is_item
     try:
         pickler.dump(state)
     except (_NotBuiltInError, RecursionError):
@@ -200,7 +204,7 @@ class StateCodec:
         """Encode the state of an instance, without its transient attributes.
 
         Args:
-            memo: gets the objects of the state. A shard passes it if keys have stored collections.
+            memo: gets the objects of the state.
 
         Raises:
             SerializationError: a part of the state cannot be pickled.
@@ -237,12 +241,12 @@ class StateCodec:
             if transient:
                 state = _without(state, transient)
             may_be_built_in = not (arguments or items or pairs)
-            is_likely = may_be_built_in and (memo is not None or not self._needed_reducers)
+            is_likely = may_be_built_in and not self._needed_reducers
             data = _dump_built_in(state, memo) if is_likely else None
             if data is None:
                 content = (_NewInstance(arguments), state, [*(items or ())], [*(pairs or ())])
                 encoded = self._dump(content, value, refs, memo=memo)
-                self._needed_reducers = bool(encoded.kinds)
+                self._needed_reducers = not all(map(_is_collection, encoded.kinds))
                 if self._needed_reducers or not (
                     may_be_built_in and (data := _dump_built_in(state, memo))
                 ):

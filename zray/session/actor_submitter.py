@@ -53,7 +53,13 @@ from zray.protocol.limits import (
     CALLS_MAX,
     INLINE_BYTES_MAX,
 )
-from zray.protocol.method_names import group_of, idempotency_bytes_of, is_pinned, key_of
+from zray.protocol.method_names import (
+    READ_ONLY_GROUP,
+    group_of,
+    idempotency_bytes_of,
+    is_pinned,
+    key_of,
+)
 from zray.protocol.packing import packb
 from zray.protocol.rows import NOTHING_LOST, MethodCall
 
@@ -977,8 +983,10 @@ def _queue_key(route: ActorRoute, call: ActorCall) -> QueueKey:
     method = call.method
     if not route.has_order or call.is_timed or call.is_held:
         return call.number
-    is_plain = type(method) is str and "@" not in method
-    return call.sender, "" if is_plain else key_of(method) or group_of(method)
+    if type(method) is str and "@" not in method:
+        return call.sender, ""
+    group = group_of(method)
+    return call.number if group == READ_ONLY_GROUP else (call.sender, key_of(method) or group)
 
 
 def row_of(route: ActorRoute, call: ActorCall) -> MethodCall:
