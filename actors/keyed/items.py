@@ -15,6 +15,7 @@ A read-only method may wait while its key commits. It reads a snapshot (undo_log
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -26,13 +27,14 @@ from typing import Any, NamedTuple
 
 from zray import errors
 from zray.protocol import knobs, version
+from zray.serialization.blob import PLAIN
 from zray.serialization.instance_state import EncodedState, Memo
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.sentinels import named_objects
 from zray.stored_collections import SINCE, Cell, StoredCollection, saving
 
 from ..method_warnings import warn_once
-from ..recovery.step_parts import held_elsewhere
+from ..recovery.step_parts import Held, held_elsewhere
 from ..recovery.step_values import is_atom
 from .database import ITEM
 from .deletions import Deletions
@@ -46,6 +48,9 @@ _KEPT_WARNING = knobs.counts(100)
 """A key warns if more items than this stay in memory between its calls."""
 _FROZEN = (tuple, frozenset, FunctionType, BuiltinFunctionType, MethodType)
 _SCALARS = frozenset((str, bytes, tuple))
+_NOT_HELD = Held({}, False)
+(_UNSHARED,) = map(sys.getrefcount, {0: object()}.values())
+"""The reference count of a value that only its dict has."""
 
 
 class _Item(NamedTuple):
@@ -159,7 +164,9 @@ class KeyItems(ItemReader):
         for collection in self._each_of(found):
             cached = collection._cache
             # Reference counts prove most items unshared, which saves a search of the state.
-            held = held_elsewhere([*cached.values()], (cached,), instance)
+            held = _NOT_HELD
+            if not _are_flat_and_unshared(cached):
+                held = held_elsewhere([*cached.values()], (cached,), instance)
             if held.has_holder and state is None:
                 store.codec.encode(instance, self._key.transient, state := Memo())
             for cell, value in [*cached.items()]:
@@ -246,6 +253,17 @@ class KeyItems(ItemReader):
             if not log.is_open:
                 del self._shard.undo_logs[self.prefix + collection_id]
         self.ids, self.collections, self._items, self._inline, self._writes = set(), [], [], {}, []
+
+
+def _are_flat_and_unshared(cells: dict[Cell, Any]) -> bool:
+    """Return True if held_elsewhere() would find nothing. That search is a tenth of an append."""
+    for count, value in zip([*map(sys.getrefcount, cells.values())], cells.values(), strict=True):
+        if (kind := type(value)) not in PLAIN and not (
+            (kind is tuple or (kind in (dict, list) and count == _UNSHARED))
+            and PLAIN.issuperset(map(type, gc.get_referents(value)))
+        ):
+            return False
+    return True
 
 
 def _mutable_parts(memo: Memo) -> dict[int, Any]:

@@ -196,6 +196,14 @@ def test_the_changes_of_a_shutdown_hook_delete_no_items(node):
     key.chats.close()
 
 
+@pytest.mark.parametrize("item", ["[]", "{'a': 1}", "([],)", "[[]]", "{'a': {}}"])
+def test_a_flat_item_and_a_nested_one_stay_shared(key, item):
+    inner = {"([],)": "[0]", "[[]]": "[0]", "{'a': {}}": "['a']"}.get(item, "")
+    key.do(f"self.log.append({item}); self.last = self.log[0]{inner}")
+    key.reload()
+    key.do(f"assert self.last is self.log[0]{inner}")
+
+
 def test_a_collection_may_be_an_item(key):
     key.do("self.users['ann'] = zray.StoredList([1])")
     key.reload()
