@@ -42,9 +42,9 @@ def measure(bench: Bench) -> list[Curve]:
     curve = Curve(
         "size",
         "The time until the next write is answered, s",
-        note="The file is in the page cache as far as it fits. The failover includes the node's"
-        f' lease of {_LEASE_S:g} s. "Backup" is the whole command, and "pause" the longest write'
-        " meanwhile.",
+        note="The file is in the page cache as far as it fits. The failover follows a kill of the"
+        ' node. A silent node would add its lease. "Backup" is the whole command, and "pause" the'
+        " longest write meanwhile.",
     )
     for megabytes in bench.sizes(50, 500, 5000, quick=50):
         with Cluster(lease_s=_LEASE_S) as cluster:
