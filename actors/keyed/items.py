@@ -15,7 +15,6 @@ A read-only method may wait while its key commits. It reads a snapshot (undo_log
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -260,7 +259,7 @@ def _are_flat_and_unshared(cells: dict[Cell, Any]) -> bool:
     for count, value in zip([*map(sys.getrefcount, cells.values())], cells.values(), strict=True):
         if (kind := type(value)) not in PLAIN and not (
             (kind is tuple or (kind in (dict, list) and count == _UNSHARED))
-            and PLAIN.issuperset(map(type, gc.get_referents(value)))
+            and PLAIN.issuperset(map(type, (*value, *value.values()) if kind is dict else value))
         ):
             return False
     return True
