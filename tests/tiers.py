@@ -28,6 +28,7 @@ _INTERRUPTS = ["whitebox/cluster/test_interrupted.py"]
 INTROSPECTION = {
     "actors/current_task.py": ["actors/test_current_task.py"],
     "actors/keyed/fibers.py": ["cluster/test_plain_waits.py"],
+    "actors/keyed/items.py": ["cluster/test_stored_collections.py"],
     "actors/lifecycle/init_rerun.py": ["cluster/test_upgrade_background.py"],
     "actors/methods/awaited_calls.py": ["cluster/test_wait_cycles.py"],
     "actors/methods/background_errors.py": ["actors/methods/test_background_errors.py"],
