@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 
 from zray.client.core_worker import CoreWorker
 from zray.client.task_context import Execution, RunningStep, running_step, step_of
+from zray.errors import TaskCancelledError
 from zray.protocol.cancelled import task_cancelled
 
 _PRUNE_INTERVAL = 4096
@@ -87,6 +88,8 @@ def raise_if_stop_due() -> None:
         return
     if running.thread == get_ident() and not (running.task and _is_other_task(running.task)):
         running.is_stop_due = False
+        if isinstance(sys.exception(), TaskCancelledError):
+            return  # The cancellation of an awaited child has stopped it, and this is its cleanup.
         text = f"call {running.name} was cancelled"
         raise task_cancelled(text, running.submitter, running.number)
 

@@ -165,6 +165,34 @@ def test_a_cancellation_after_the_deadline_stops_a_polling_method(kind, polled, 
         get(ref)
 
 
+@pytest.mark.parametrize("kind", ["state", "shared", "key"])
+def test_a_late_cancellation_that_ends_the_awaited_task_spares_the_cleanup(kind, world):
+    @zray.remote(num_cpus=0)
+    def endless():
+        world.mark("late")
+        world.block("never")
+
+    def body(self, stock):
+        zray.get(stock.add.remote(0))
+        wait_until(zray.get_runtime_context().is_canceled)
+        try:
+            zray.get(endless.remote())
+        except TaskCancelledError:
+            self.rows.append(zray.get(stock.add.remote("cleaned up")))
+            raise
+
+    actor, stock = create(kind), create("state")
+    get([actor.read.remote(), stock.read.remote()])
+    ref = actor.run.options(timeout=TIMEOUT_S).remote(body, stock)
+    wait_until(lambda: world.has("late"))
+    with redirect_stderr(io.StringIO()) as stderr:
+        zray.cancel(ref)
+        assert get(actor.read.remote()) == ["cleaned up"]
+        wait_until(lambda: stderr.getvalue().count("was cancelled, but its calls"))
+    with pytest.raises(DeadlineExceededError):
+        get(ref)
+
+
 @ASYNC
 def test_another_holder_of_the_reference_stops_an_overdue_async_method(kind, world):
     async def body(_self, stock):

@@ -180,7 +180,7 @@ def test_a_node_connects_to_a_port_that_does_not_present_its_newest_key_yet(node
 def test_a_node_that_joins_at_the_wide_port_keeps_its_connection(nodes, impatient):
     source, puller = nodes.add(), nodes.add()
     nodes.widen(source, puller)
-    late = nodes.add()
+    late = nodes.add(has_links=True)  # It then dials again if the port closes in its handshake.
     connection = puller.bulk._loop.link.connected[late.name]
     nodes.until(lambda: not source.bulk._loop.link.has_lane_threads)
     nodes.move(late, puller)
