@@ -13,6 +13,7 @@ from zray.protocol import messages, version
 
 from .gcs import cluster_version, commands
 from .gcs_client.admin import OPERATOR_TIMEOUT_S
+from .gcs_client.session import REQUEST_TIMEOUT_S
 
 if TYPE_CHECKING:
     from .cluster import Cluster
@@ -53,11 +54,12 @@ class VersionFollower:
             if process.role != "observer":
                 node.sender.notify(process.process_id, messages.VersionChanged(new))
 
-    async def execute(self, raise_to: int) -> dict[str, Any]:
+    async def execute(self, raise_to: int, *, is_operator: bool) -> dict[str, Any]:
         """Optionally raise the version, and return it with the release of each member."""
+        timeout_s = OPERATOR_TIMEOUT_S if is_operator else REQUEST_TIMEOUT_S
         if raise_to:
-            await self._run(commands.RaiseVersion(raise_to))
-        current, rows = await self._run(commands.Releases())
+            await self._run(commands.RaiseVersion(raise_to), timeout_s)
+        current, rows = await self._run(commands.Releases(), timeout_s)
         self._follow(current)
         members = [cluster_version.MemberRelease(*row)._asdict() for row in rows]
         if self._node.cluster is None:
@@ -66,8 +68,8 @@ class VersionFollower:
             members.insert(0, cluster_version.MemberRelease(name, own.name, own.newest)._asdict())
         return {"cluster_version": current, "members": members}
 
-    async def _run(self, command: commands.Command) -> Any:
+    async def _run(self, command: commands.Command, timeout_s: float) -> Any:
         node = self._node
         if node.cluster is None:
             return node.local_tables.run_command(command)
-        return await node.cluster.gcs_tables.request(command, timeout_s=OPERATOR_TIMEOUT_S)
+        return await node.cluster.gcs_tables.request(command, timeout_s=timeout_s)

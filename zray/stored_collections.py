@@ -34,7 +34,6 @@ from uuid import UUID
 from msgpack import ExtType
 
 from zray import errors
-from zray.protocol import version
 from zray.protocol.packing import packb
 from zray.serialization.blob import PLAIN
 
@@ -43,8 +42,6 @@ K = TypeVar("K")
 V = TypeVar("V")
 Cell = int | bytes
 """The name of a cell."""
-SINCE = 7
-"""The cluster version that stored collections need."""
 _VALUE, _LINKS = b"v", b"l"
 _UUID, _DATE, _LONG_INT, _DIGEST = range(1, 5)
 _NAME_BYTES = 64
@@ -64,6 +61,7 @@ class Rows(Protocol):
     def label(self) -> str: ...
     def read(self, collection: bytes, cell: Cell, /) -> bytes | None: ...
     def decode(self, data: bytes, /) -> Any: ...
+    def check_version(self, collection: StoredCollection, /) -> None: ...
     def on_loaded(self, collection: StoredCollection, /) -> None: ...
     def changed_items(self, collection: StoredCollection, /) -> object: ...
 
@@ -88,8 +86,8 @@ class StoredCollection:
     def _reset(self) -> None:
         """Become empty. The shard deletes the rows of the old id when it saves the key."""
         # The __setstate__ of an upgrade must fail, while the old code can still stay.
-        if loading.get() and (refusal := version.missing_for(f"a {type(self).__name__}", SINCE)):
-            raise errors.SerializationError(refusal)
+        if rows := loading.get():
+            rows.check_version(self)
         self._id = b""
         self._rows: Rows | None = None
         self._cache: dict[Cell, Any] = {}

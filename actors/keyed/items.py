@@ -25,12 +25,12 @@ from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from zray import errors
-from zray.protocol import knobs, version
+from zray.protocol import knobs
 from zray.serialization.blob import PLAIN
 from zray.serialization.instance_state import EncodedState, Memo
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.sentinels import named_objects
-from zray.stored_collections import SINCE, Cell, StoredCollection, saving
+from zray.stored_collections import Cell, StoredCollection, saving
 
 from ..method_warnings import warn_once
 from ..recovery.step_parts import Held, held_elsewhere
@@ -208,8 +208,7 @@ class KeyItems(ItemReader):
             for collection in [*islice(found.values(), count, None)]:
                 count += 1
                 if (rows := collection._rows) is None:
-                    if refusal := version.missing_for(f"a {type(collection).__name__}", SINCE):
-                        raise errors.SerializationError(refusal)
+                    self.check_version(collection)
                 elif rows is not self:
                     text = f"a stored collection belongs to {rows.label}: assign a copy() of it"
                     raise errors.SerializationError(text)

@@ -23,6 +23,7 @@ from itertools import zip_longest
 from typing import Any, NamedTuple, NoReturn
 
 from zray import errors
+from zray.client.cluster_version import missing_for
 from zray.client.task_context import RunningStep
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import version
@@ -360,11 +361,8 @@ class Steps(ABC):
     # -- A generator that runs (step_generators.py) ----------------------------------------------
 
     def _open(self, run: Run, source: Any, wait: Callable[[], None]) -> Any:
-        if _format() < FORMAT:
-            raise errors.UserError(
-                f"the step {run.start.name} is a generator, which needs cluster version"
-                f" {FORMAT_SINCE}: end the upgrade with `zray-node cluster-version --raise`"
-            )
+        if refusal := missing_for(f"the step {run.start.name} is a generator, which", FORMAT_SINCE):
+            raise errors.UserError(refusal)
         self._add(run, OPENED, _Outcome(), is_awaited=inspect.isasyncgen(source))
         self._on_item(run.step.calls)
         running = RunningGenerator(self, run, source)

@@ -726,7 +726,8 @@ def _voters(node: Node, process: Process, rpc: messages.Voters) -> None:
 
 @_handles(messages.ClusterVersion)
 def _cluster_version(node: Node, process: Process, rpc: messages.ClusterVersion) -> None:
-    _reply_with(node, process, node.version.execute(rpc.raise_to))
+    report = node.version.execute(rpc.raise_to, is_operator=process.role == "observer")
+    _reply_with(node, process, report)
 
 
 @_handles(messages.Backup)

@@ -32,14 +32,14 @@ from zray.actor.handle import (
     restore_packed,
 )
 from zray.actor.special_methods import is_remote
-from zray.client import global_state
+from zray.client import cluster_version, global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.method_signature import parameters_of
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import ActorOptions, MethodOptions, holds_devices
-from zray.protocol import knobs, version
+from zray.protocol import knobs
 from zray.protocol.limits import OPTION_BYTES_MAX as OPTION_BYTES_MAX  # A released name.
 from zray.protocol.method_names import READ_ONLY_GROUP, SHARD_CODE
 from zray.protocol.specs import JOURNALED, ActorSpec, Lifecycle, MethodSpec, RestartSpec
@@ -129,7 +129,7 @@ class ClassInfo:
             feature = f"read_only=True on {min(self.read_only)}"
             text = f"{feature} needs KeyedActors: another actor has no stored state to read"
             if SHARD_CODE not in self.methods or (
-                text := version.missing_for(feature, _READ_ONLY_SINCE)
+                text := cluster_version.missing_for(feature, _READ_ONLY_SINCE)
             ):
                 raise errors.OptionError(text, option="read_only")
         default = options.max_task_retries

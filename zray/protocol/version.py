@@ -73,9 +73,9 @@ def in_use(cluster_version: int = 0) -> int:
     return max(own.oldest, min(cluster_version or _cluster_version, own.newest))
 
 
-def missing_for(feature: str, since: int) -> str:
-    """Return why the cluster version does not allow a feature yet, or ""."""
-    return "" if in_use() >= since else too_new(feature, since, in_use())
+def is_known() -> bool:
+    """Return whether this process has learned the cluster version."""
+    return bool(_cluster_version)
 
 
 def too_new(feature: str, since: int, cluster_version: int) -> str:
