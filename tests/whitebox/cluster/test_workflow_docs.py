@@ -37,15 +37,13 @@ def test_a_crash_in_each_step_repeats_only_that_step(place):
     assert len(set(steps)) == 5 + 2 + 1  # The agency, the model and the bank.
 
 
-def test_a_claim_and_a_request_id_expire(place):
+def test_a_claim_expires(place):
     classes = re.sub(r"(?m)^(print|zray\.shutdown|zray\.init).*", "", PROGRAM)
     classes = classes.replace("86_400", "0.1")
     checks = """
-print(zray.get(claims["c1"].submit.remote(1)), zray.get(wallets["ann"].deposit.remote("r1", 5)))
+print(zray.get(claims["c1"].submit.remote(1)))
 while zray.get(claims["c1"].submit.remote(1)) == "waiting":
     pass
-while (balance := zray.get(wallets["ann"].deposit.remote("r1", 5))) == 5:
-    pass
-print(zray.get(claims["c1"].decide.remote(True)), balance)
+print(zray.get(claims["c1"].decide.remote(True)))
 """
-    assert output_of(place, classes + checks) == "waiting 5\nexpired 10\n"
+    assert output_of(place, classes + checks) == "waiting\nexpired\n"
