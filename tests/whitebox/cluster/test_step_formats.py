@@ -40,8 +40,7 @@ def test_a_generator_is_refused_until_the_cluster_version_is_raised():
         return [*zray.step(lambda: (each for each in "ab"))]
 
     actor = create("state")
-    with pytest.raises(
-        UserError, match=r"is a generator, which needs the cluster version 7.*raise"
-    ):
+    refusal = r"is a generator, which needs the cluster version 7.*--raise"
+    with pytest.raises(UserError, match=refusal):
         get(actor.run.remote(body, 6))
     assert get(actor.run.remote(body, 7)) == ["a", "b"]
