@@ -205,6 +205,21 @@ class Fingerprints:
         return identity, handle._key, name
 
 
+def of_request(arguments: Any) -> int:
+    """Return the fingerprint of a request's arguments, in which a reference counts by its id.
+
+    The caller that repeats a request may be any process, so no origin stands for a reference.
+    """
+    checksum = hash_of_atoms(arguments) or ContentHasher(_identity_of).hash(arguments)
+    return checksum % COUNT_BOUND or 1
+
+
+def _identity_of(handle: Any) -> Any:
+    if type(handle) is ObjectRef:
+        return handle.id
+    return handle._route.identity, handle._key, type(handle) is ActorMethod and handle._name
+
+
 def is_inherited(mark: Mark) -> bool:
     """Return whether a mark is the id of an object that the running task's attempts all get."""
     execution = current_task.current()

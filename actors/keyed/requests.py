@@ -17,7 +17,7 @@ from zray.protocol.packing import packb, unpackb
 from zray.serialization import bindings
 from zray.serialization.exceptions import decode_chain
 
-from ..fingerprints import Fingerprints
+from ..fingerprints import of_request
 from ..recovery.step_outcomes import encode_error
 from .database import ANSWER
 from .deletions import Deletions
@@ -36,11 +36,8 @@ class _Row(NamedTuple):
 class Requests:
     """The request ids of one shard's keys."""
 
-    def __init__(
-        self, store: ShardStore, deletions: Deletions, fingerprints: Fingerprints, ttl_s: float
-    ) -> None:
-        self._store, self._deletions = store, deletions
-        self._fingerprints, self._ttl_s = fingerprints, ttl_s
+    def __init__(self, store: ShardStore, deletions: Deletions, ttl_s: float) -> None:
+        self._store, self._deletions, self._ttl_s = store, deletions, ttl_s
 
     @calls_user_code
     def answer(
@@ -48,7 +45,7 @@ class Requests:
     ) -> Any:
         """Return or raise the stored outcome, or else run the method and keep its outcome."""
         row, name = _row_of(turn), turn.target.name
-        fingerprint = self._fingerprints.of((args, kwargs) if kwargs else args)
+        fingerprint = of_request((args, kwargs) if kwargs else args)
         if (stored := self._store.read(row)) is not None:
             turn.is_answered = True
             return self._repeat(turn, row, _Row(*unpackb(stored)), fingerprint)
@@ -67,11 +64,13 @@ class Requests:
         store = self._store
         request = f"the request {turn.target.request_id!r} of {store.label(turn.key.packed)}"
         if (first.method, first.fingerprint) != (turn.target.name, fingerprint):
-            is_same_method = first.method == turn.target.name
-            what = "had other arguments" if is_same_method else f"has called {first.method}"
+            what = f"has called {first.method}"
+            advice = "give each request its own id"
+            if first.method == turn.target.name:
+                what = "had other arguments"
+                advice += ". A repeat needs the same handles, and the same nested ObjectRefs"
             raise errors.OptionError(
-                f"{request} {what}, so this call has not run: give each request its own id",
-                option="request_id",
+                f"{request} {what}, so this call has not run: {advice}", option="request_id"
             )
         try:
             if not first.has_raised:

@@ -132,7 +132,7 @@ class ShardExecutor:
         self.activations = activations = Activations(
             dispatcher, store, queue, fibers, timers, hooks.random, items, self._new_key
         )
-        requests = Requests(store, deletions, context.fingerprints, shard.request_ttl)
+        requests = Requests(store, deletions, shard.request_ttl)
         self.methods = KeyMethods(
             instance, dispatcher.callers, store, fibers, timers, hooks, activations, requests
         )

@@ -51,6 +51,10 @@ class Wallet:
         self.runs += 1
         return function(self)
 
+    def keep(self, value):
+        self.runs += 1
+        return self.runs
+
     async def hang(self):
         self.runs += 1
         await asyncio.Event().wait()
@@ -101,6 +105,24 @@ def test_another_method_or_other_arguments_raise_and_do_not_run(wallets):
         call(ann.withdraw, "r1", 500)
     assert call(ann.deposit, "r1", zray.put(500)) == 500
     assert get(ann.view.remote()) == (500, 0)
+
+
+def test_a_repeat_with_another_reference_or_handle_raises(wallets):
+    ann, receipt = wallets["ann"], zray.remote(num_cpus=0)(Receipt)
+    makers = [
+        lambda: zray.put(object()),
+        lambda: zray.remote(lambda: 1).remote(),
+        lambda: receipt.remote(1),
+        lambda: receipt.remote(1).__ray_ready__,
+    ]
+    repeat = zray.remote(lambda name, box: call(ann.keep, name, box))
+    firsts = {f"r{at}": [make()] for at, make in enumerate(makers)}
+    for _ in range(2):
+        for runs, (make, (name, box)) in enumerate(zip(makers, firsts.items(), strict=True), 1):
+            assert call(ann.keep, name, box) == get(repeat.remote(name, box)) == runs
+            with pytest.raises(OptionError, match=r"other arguments.*the same nested ObjectRefs"):
+                call(ann.keep, name, [make()])
+        zray.kill(wallets, no_restart=False)
 
 
 def test_further_options_keep_the_id(wallets):
