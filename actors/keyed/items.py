@@ -6,9 +6,10 @@ undone turn loses its cache with its activation. A collection that has left the 
 the background (deletions.py).
 
 Separate pickles would part what Python shares. So an item stays *inline*, in the state's own
-pickle, for as long as it shares a mutable object with the state or with another item. The same
-holds if it has a collection or a counted reference, for which only the state has the bookkeeping.
-An item that something outside the state still refers to, such as a thread, stays in the cache.
+pickle, for as long as it shares a mutable object or an array's memory with the state or with
+another item. The same holds if it has a collection or a counted reference, for which only the state
+has the bookkeeping. An item that something outside the state still refers to, such as a thread,
+stays in the cache.
 
 A read-only method may wait while its key commits. It reads a snapshot (undo_log.py).
 """
@@ -26,6 +27,7 @@ from typing import Any, NamedTuple
 
 from zray import errors
 from zray.protocol import knobs
+from zray.serialization.aliasing import Layout, layout_of, overlapping
 from zray.serialization.blob import PLAIN
 from zray.serialization.instance_state import EncodedState, Memo
 from zray.serialization.module_sources import is_users_class
@@ -158,7 +160,7 @@ class KeyItems(ItemReader):
         items = self._items = []
         inline = self._inline = {}
         owners: dict[int, _Item] = {}
-        memos = []  # They keep the ids of temporary objects in use.
+        memos = []  # They keep the ids and the memory of temporary objects in use.
         state: Memo | None = None
         for collection in self._each_of(found):
             cached = collection._cache
@@ -166,7 +168,7 @@ class KeyItems(ItemReader):
             held = _NOT_HELD
             if not _are_flat_and_unshared(cached):
                 held = held_elsewhere([*cached.values()], (cached,), instance)
-            if held.has_holder and state is None:
+            if held.parts and state is None:
                 store.codec.encode(instance, self._key.transient, state := Memo())
             for cell, value in [*cached.items()]:
                 encoded = store.codec.dump_item(value, instance, memo := Memo())
@@ -189,6 +191,8 @@ class KeyItems(ItemReader):
                     inline.setdefault(id(collection), {})[cell] = value
                 items.append(item)
                 memos.append(parts)
+        for item in _sharing_memory(items, memos, state):
+            inline.setdefault(id(item.collection), {})[item.cell] = item.value
         self.collections = [*found.values()]
         self._next_ids = {each._id for each in self.collections}
         self._writes = [
@@ -240,8 +244,9 @@ class KeyItems(ItemReader):
         warn_once(
             f"over {_KEPT_WARNING} items of a stored collection of"
             f" {self._shard.store.instance_class.__name__} are pickled after each call, as those of"
-            " a plain list are. Each shares a mutable object with something else, or has an"
-            " ObjectRef, a timer or another stored collection. Store copies and plain values"
+            " a plain list are. Each shares a mutable object or an array's memory with something"
+            " else, or has an ObjectRef, a timer or another stored collection. Store copies and"
+            " plain values"
         )
 
     def close(self) -> None:
@@ -274,6 +279,25 @@ def _mutable_parts(memo: Memo) -> dict[int, Any]:
     return parts
 
 
+def _sharing_memory(
+    items: list[_Item], parts: list[dict[int, Any]], state: Memo | None
+) -> Iterator[_Item]:
+    """Yield the items with an array or a tensor that overlaps one of another item or the state."""
+    layouts: list[Layout] = []
+    owners: list[_Item] = []
+    for item, values in zip(items, parts, strict=True):
+        for layout in filter(None, map(layout_of, values.values())):
+            layouts.append(layout)
+            owners.append(item)
+    if not layouts:
+        return
+    layouts += filter(None, (layout_of(each) for _index, each in (state or {}).values()))
+    for group in overlapping(layouts):
+        members = {id(owners[at]): owners[at] for at in group if at < len(owners)}
+        if len(members) > 1 or max(group) >= len(owners):
+            yield from members.values()
+
+
 def _has_unnamed_sentinel(memo: Memo, cls: type) -> bool:
     """Return whether an item has an object() that a load would replace with a new one."""
     named = {*map(id, named_objects(cls).values())}
@@ -296,7 +320,9 @@ def _is_mutable(kind: Any) -> bool | None:
     tensor = getattr(sys.modules.get("torch"), "Tensor", ())
     if kind.__hash__ is None or is_users_class(kind) or issubclass(kind, tensor):
         return True
-    return None if kind.__hash__ is object.__hash__ else False
+    # A hash by value proves nothing: a model of an ORM hashes by its primary key.
+    has_attributes = kind.__dictoffset__ or getattr(kind, "__slots__", ())
+    return None if has_attributes or kind.__hash__ is object.__hash__ else False
 
 
 _is_mutable_kind: Callable[[Any], bool | None] = lru_cache(knobs.memoized(256))(_is_mutable)

@@ -10,6 +10,7 @@ import os
 import random
 import threading
 import zoneinfo
+from xml.etree.ElementTree import QName
 
 import numpy as np
 import pytest
@@ -144,7 +145,12 @@ def test_shared_objects_stay_shared(key, share, change):
 
 @pytest.mark.parametrize(
     "make",
-    [random.Random, np.random.RandomState, io.BytesIO, collections.deque, ValueError, object],
+    [
+        *(random.Random, np.random.RandomState, io.BytesIO, collections.deque, ValueError, object),
+        # These two hash by value, and can change all the same.
+        lambda: collections.UserString("text"),
+        lambda: QName("name"),
+    ],
 )
 def test_shared_objects_of_libraries_stay_shared(key, make):
     def share(self):
@@ -158,6 +164,39 @@ def test_shared_objects_of_libraries_stay_shared(key, make):
     assert key(are_shared) == (True, True)
     key.reload()
     assert key(are_shared) == (True, True)
+
+
+_ARRAY, _TENSOR = "np.zeros(4)", "__import__('torch').zeros(4)"
+
+
+@pytest.mark.parametrize("make", [_ARRAY, pytest.param(_TENSOR, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("share", "other"),
+    [
+        ("self.flat = x; self.log.append(x[1:3])", "self.flat"),
+        ("self.flat = x[:2]; self.log.append(x[1:])", "self.flat"),
+        ("self.log += [x[1:], {'in': x[:2]}]", "self.log[1]['in']"),
+        ("self.log.append(x[1:]); self.users[1] = x", "self.users[1]"),
+    ],
+)
+def test_arrays_that_share_memory_go_on_sharing_it(key, make, share, other):
+    if make == _TENSOR:
+        pytest.importorskip("torch")
+    key.do(f"x = {make}; {share}")
+    for _ in range(2):
+        key.do(f"{other}[1] += 1")
+        key.reload()
+    assert key(lambda self: float(self.log[0][0])) == 2
+
+
+@pytest.mark.slow
+def test_a_detached_tensor_goes_on_sharing_the_memory_of_a_model(key):
+    pytest.importorskip("torch")
+    key.do("import torch; self.net = torch.nn.Linear(2, 1); self.log += [self.net.bias.detach()]")
+    key.do("self.net.bias.data.fill_(7)")
+    key.reload()
+    key.do("self.net.bias.data += 1")
+    assert key(lambda self: self.log[0].item()) == 8
 
 
 @functools.cache
@@ -236,9 +275,15 @@ def test_only_many_shared_mutable_items_cause_a_warning(key):
         singletons = logging.getLogger("chat"), zoneinfo.ZoneInfo("UTC"), self.MISSING
         self.log += [[self.plan, np.dtype("f4"), User, *singletons] for _ in range(200)]
 
+    def share_disjoint_or_constant(self):
+        self.log += [*np.zeros((200, 3))]
+        (constant := np.zeros(300)).flags.writeable = False
+        self.log += [constant[at : at + 4] for at in range(200)]
+
     warning = "items of a stored collection of Chat are pickled after each call"
     with printed() as output:
         key(share_frozen)
+        key(share_disjoint_or_constant)
         key.do("import sys; print('first part done', file=sys.stderr)")
         wait_until(lambda: "first part done" in output())
         assert warning not in output()

@@ -273,6 +273,16 @@ def layout_of(value: Any) -> Layout | None:
     return Layout(*place, pickle.dumps(value.dtype), True, value.requires_grad)
 
 
+def overlapping(layouts: Sequence[Layout]) -> list[list[int]]:
+    """Return the positions of each group that shares memory, unless all of it is read-only."""
+    spans = [_Span(each.span.start, each.span.stop, at) for at, each in enumerate(layouts)]
+    return [
+        members
+        for _low, _high, members in _merged(spans)
+        if len(members) > 1 and any(layouts[at].is_tensor or layouts[at].flag for at in members)
+    ]
+
+
 def view_of(array: Any, base: Layout, view: Layout) -> Any:
     """Return a view of an array, relative to its start, or None if its layout is not `base`."""
     if type(array) is bytearray:
