@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import threading
 import time
 
+import pytest
+
 from tests.waiting import wait_until
+from zray.actors.tasks import blocked_detection
 from zray.actors.tasks.blocked_detection import (
     FIRST_SAMPLE_S,
     BlockedNotifier,
@@ -40,27 +44,48 @@ def test_polling_backs_off_and_resets_after_a_change():
     assert idleness.pause_s == 2 * FIRST_SAMPLE_S
 
 
-def test_a_block_is_reported_once_and_its_end_immediately():
-    awaited, told = [True], []
-    lender = BlockedNotifier(lambda: bool(awaited), lambda: told.append(lender.is_idle))
-    lender.on_awaited()
-    wait_until(lambda: told == [True])
-    lender.on_resumed()
-    assert told[:2] == [True, False]
-    awaited.clear()
-    wait_until(lambda: not lender.is_idle)
-    lender.on_awaited()
-    assert not lender.is_idle, "the task is not waiting"
+class Watched:
+    """A notifier in a process without any CPU demand, whatever the machine's load is."""
+
+    def __init__(self):
+        self.is_awaited, self.samples, self.reporters = True, 0, []
+        self.notifier = BlockedNotifier(lambda: self.is_awaited, self.on_changed)
+
+    def on_changed(self):
+        # The sampler may change `is_idle` again at once, so only the reporting thread is certain.
+        self.reporters.append(threading.current_thread())
+
+    def demand_s(self):
+        self.samples += 1
+        return 0.0
 
 
-def test_back_to_back_waits_are_both_reported():
-    awaited, told = [True], []
-    lender = BlockedNotifier(lambda: bool(awaited), lambda: told.append(lender.is_idle))
-    lender.on_awaited()
-    wait_until(lambda: told == [True])
-    lender.on_awaited()
-    wait_until(lambda: told[:3] == [True, False, True])
-    awaited.clear()
+@pytest.fixture
+def watched(monkeypatch):
+    made = Watched()
+    monkeypatch.setattr(blocked_detection, "demand_s", made.demand_s)
+    made.notifier.on_awaited()
+    wait_until(lambda: made.reporters)
+    yield made
+    made.is_awaited = False
+
+
+def test_a_block_is_reported_once_and_its_end_immediately(watched):
+    samples = watched.samples
+    wait_until(lambda: watched.samples > samples + 2)
+    assert (len(watched.reporters), watched.notifier.is_idle) == (1, True)
+    watched.notifier.on_resumed()
+    assert watched.reporters.count(threading.current_thread()) == 1
+    wait_until(lambda: watched.notifier.is_idle)
+    watched.is_awaited = False
+    wait_until(lambda: not watched.notifier.is_idle)
+
+
+def test_back_to_back_waits_are_both_reported(watched):
+    watched.notifier.on_awaited()
+    assert watched.reporters.count(threading.current_thread()) == 1
+    wait_until(lambda: len(watched.reporters) == 3)
+    assert watched.notifier.is_idle
 
 
 def test_computation_increases_the_cpu_demand():
