@@ -34,6 +34,13 @@ PLAIN_PYTHON = (
         "tests/cluster/test_lasting_globals.py -k keeps_its_aliases",
     ),
     Fault(
+        "plain-python: a Pool parts two globals that share an object",
+        "zray/util/worker_globals.py",
+        "groups |= dict.fromkeys(merged, merged)",
+        "pass",
+        "tests/cluster/test_lasting_globals.py -k keeps_its_aliases",
+    ),
+    Fault(
         "plain-python: a function in a shared global misses an assignment",
         "zray/util/worker_globals.py",
         "digest.code and self._may_assign_globals",
