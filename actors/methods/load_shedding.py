@@ -24,7 +24,8 @@ from __future__ import annotations
 
 from collections import deque
 from math import inf
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from zray.protocol import knobs
 
@@ -37,7 +38,7 @@ _METHODS_MAX = knobs.rebuilds(256, tiny=1)
 """The number of methods whose durations are remembered. A forgotten one is measured again."""
 
 
-class Request(NamedTuple):
+class Request(Struct):
     """A call with a deadline, on this process's clock."""
 
     method: str

@@ -683,7 +683,7 @@ class Mailbox:
         """Return None unless the call has a timeout of its own. It may be a one-way call."""
         if not (deadline := call.deadline) or (slack_s := slack_of(deadline)) == inf:
             return None
-        _origin, _at, timeout_s, *_slack = deadline
+        _origin, _at, timeout_s = deadline[:3]
         at = local_time(deadline, self._callers.node, call.since or now)
         method = call.method if type(call.method) is str else call.target.name
         return Request(method, at - timeout_s, at + slack_s, self.durations)

@@ -23,14 +23,14 @@ one that an actor call has inherited. Records of release 0.3 and earlier have no
 
 def local_time(deadline: Sequence[Any], node: NodeId, arrived_at: float) -> float:
     """Return the deadline on the monotonic clock of the receiver's node."""
-    origin, at, timeout_s, *_slack = deadline
+    origin, at, timeout_s = deadline[:3]
     local_at: float = at if origin == node else arrived_at + timeout_s
     return local_at
 
 
 def slack_of(deadline: Sequence[Any]) -> float:
-    _origin, _at, _timeout_s, *slack = deadline
-    return float(slack[0]) if slack else 0.0
+    slack_s: float = deadline[3] if len(deadline) > 3 else 0.0
+    return slack_s
 
 
 def without_inherited(deadline: Deadline) -> Deadline | None:
