@@ -152,8 +152,11 @@ class CpuTimes(NamedTuple):
         )
 
 
-def _measure(workload: Callable[[int], float], steps: int, nodes: list[int]) -> dict[str, float]:
-    workload(min(steps, 4))
+def _measure(
+    name: str, workload: Callable[[int], float], steps: int, nodes: list[int]
+) -> dict[str, float]:
+    # zray links two processes after 64 messages, which would fall into one short measurement.
+    workload(4 * steps if name in ("lockstep", "serving") else min(steps, 4))
     before, started = CpuTimes.read(), time.perf_counter()
     efficiency = steps * workload(steps) / (time.perf_counter() - started)
     used, scale = CpuTimes.read().since(before), 1e6 / (steps * CPUS)
@@ -195,7 +198,7 @@ def main() -> None:
         stack.callback(ray.shutdown)
         ray.init(address=address)
         figures = {
-            name: _measure(workload, options.steps, nodes)
+            name: _measure(name, workload, options.steps, nodes)
             for name, workload in Workloads(ray).by_name(options.frames).items()
             if name.startswith(tuple(options.only))
         }

@@ -16,8 +16,9 @@ from scripts.bench.ray_isolation import RAY_VARIABLE, isolated_command
 BASELINE_VARIABLE = "BASELINE_PYTHON"
 TITLE = "Efficiency of a cluster"
 ABOUT = f"""`scripts/bench/cluster_workloads.py` keeps 32 logical CPUs on four nodes busy from a
-fifth. All nodes are on one machine, and the work sleeps. zray runs before and after Ray, and its
-figures are the geometric means of both runs. `{RAY_VARIABLE}` names a Python with Ray, and
+fifth. All nodes are on one machine, and the work sleeps. The actors first take 80 steps, so the
+set-up of their connections does not count. zray runs before and after Ray, and its figures are the
+geometric means of both runs. `{RAY_VARIABLE}` names a Python with Ray, and
 `{BASELINE_VARIABLE}` one with another release of zray.
 
 | workload | operations, of 20 ms unless stated |
