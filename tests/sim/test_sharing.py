@@ -386,7 +386,8 @@ def test_a_long_task_does_not_use_up_the_wait_of_an_actor(cluster, resource, pla
         _first = actor(**options)
         refs = [trial.options(**options).remote("long", 4)]
         cluster.sleep(0.5)
-        _second = Service.options(**options).remote()
+        second = Service.options(**options).remote()
+        _call = second.pid.remote()  # Without a call, the wait has no bound.
         cluster.sleep(2.5)
         zray.get(refs + submit("later", 0.3, count=20, **options), timeout=30)
 
