@@ -200,9 +200,10 @@ class Fingerprints:
         else:  # An earlier incarnation may have created it, or an earlier run of the program.
             spec = execution.info.spec
             is_stable = is_external_process(owner) and not (spec.durable or spec.detached)
-        identity = route.identity if is_stable or route.durable else None
-        name = handle._name if type(handle) is ActorMethod else not identity and handle._class_name
-        return identity, handle._key, name
+        if is_stable or route.durable:
+            return _identity_of(handle)
+        name = handle._name if type(handle) is ActorMethod else handle._class_name
+        return None, handle._key, name
 
 
 def of_request(arguments: Any) -> int:

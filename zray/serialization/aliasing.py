@@ -275,7 +275,8 @@ def layout_of(value: Any) -> Layout | None:
 
 def overlapping(layouts: Sequence[Layout]) -> list[list[int]]:
     """Return the positions of each group that shares memory, unless all of it is read-only."""
-    spans = [_Span(each.span.start, each.span.stop, at) for at, each in enumerate(layouts)]
+    ranges = (each.span for each in layouts)
+    spans = [_Span(each.start, each.stop, at) for at, each in enumerate(ranges)]
     return [
         members
         for _low, _high, members in _merged(spans)
