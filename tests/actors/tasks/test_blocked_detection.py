@@ -79,6 +79,8 @@ def test_a_block_is_reported_once_and_its_end_immediately(watched):
     wait_until(lambda: watched.notifier.is_idle)
     watched.is_awaited = False
     wait_until(lambda: not watched.notifier.is_idle)
+    watched.notifier.on_awaited()
+    assert not watched.notifier.is_idle, "the task is not waiting"
 
 
 def test_back_to_back_waits_are_both_reported(watched):
