@@ -64,6 +64,11 @@ _QUICK_S = 0.0002
 says little, because the kernel may have preempted it."""
 _DELAY_S = 0.01
 """The time for which such methods may delay a commit."""
+_WITHHELD_BYTES_MAX = knobs.tunes(4 << 20, tiny=1)
+"""A shard's group grows beyond BATCH_MAX turns only while its replies and calls are smaller. A
+large group makes a slow commit, which would let the next group be larger still."""
+_ROWS_BYTES_MAX = knobs.tunes(64 << 20, tiny=1)
+"""The same for its rows. This limit is higher, because a key's turns share one write of its row."""
 _METHODS_MAX = knobs.rebuilds(256, tiny=1)
 """The number of methods whose durations are remembered. A forgotten one is measured again."""
 
@@ -120,6 +125,7 @@ class Commits:
         """The duration of the last commit with its sync, from the I/O layer. The first one waits
         for no call, because it ends the recovery, which only the actor's own thread may do."""
         self._delayed_s = 0.0
+        self._withheld_bytes = 0
         self._runs_s: dict[MethodField, tuple[float, float]] = {}
         """The durations of each method's last two runs."""
         running = journal.cells[RUNNING]
@@ -197,12 +203,16 @@ class Commits:
         """Count a change of the shard's rows, and withhold what depends on it."""
         self.add_turn(replies)
         self._has_effects = True
-        self._outbox += calls
+        for each in calls:
+            self._outbox.append(each)
+            self._withheld_bytes += len(each.call.arguments or b"")
 
     def add_turn(self, replies: Sequence[Reply]) -> None:
         """Do as add() does for a turn that has sent nothing, and so may be a read."""
         self.running = self.completed = self.completed + 1
         self.unconfirmed += replies
+        for _client, _number, outcome, _is_special in replies:
+            self._withheld_bytes += len(outcome)
         self._withhold(replies)
 
     def add_awaited(self, calls: Sequence[HeldCall]) -> None:
@@ -233,8 +243,15 @@ class Commits:
     def record_delay(self, took_s: float) -> None:
         self._delayed_s += took_s
 
-    def may_wait_for(self, method: MethodField) -> bool:
-        """Return whether a run of this method may share the checkpoint of the dirty calls."""
+    def may_wait_for(self, method: MethodField, rows_bytes: int = 0) -> bool:
+        """Return whether a run of this method may share the checkpoint of the dirty calls.
+
+        Args:
+            rows_bytes: the size of the rows that a shard's database lacks.
+        """
+        is_large = self._withheld_bytes >= _WITHHELD_BYTES_MAX or rows_bytes >= _ROWS_BYTES_MAX
+        if is_large and self.completed - self.checkpointed >= BATCH_MAX:
+            return False
         is_quick = min(self._runs_s.get(method, (inf,))) < _QUICK_S + self.commit_s
         return is_quick and self._delayed_s < _DELAY_S + 2 * self.commit_s
 
@@ -289,7 +306,7 @@ class Commits:
 
     def _release(self) -> None:
         self.is_dirty = self._has_effects = False
-        self._delayed_s = 0.0
+        self._delayed_s, self._withheld_bytes = 0.0, 0
         withheld, self.withheld = self.withheld, []
         self.answer(withheld)
 

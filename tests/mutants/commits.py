@@ -74,6 +74,13 @@ COMMITS = (
         "tests/sim/test_reads.py -k would_show",
     ),
     Fault(
+        "commits: a shard's group has any size",
+        "actors/recovery/commits.py",
+        "if is_large and",
+        "if False and",
+        "tests/actors/recovery/test_commits.py -k large_group",
+    ),
+    Fault(
         "shortcuts: several results are a read",
         "actors/recovery/commits.py",
         "len(replies) > 1",

@@ -51,7 +51,7 @@ def test_nothing_leaves_before_a_crash_could_no_longer_undo_it(seed, interval):
         ):
             needs_checkpoint.add(number)
         if step == "turn":
-            held.append(object())
+            held.append(Mock(call=Mock(arguments=b"")))
             commits.add([reply], held[-1:])
         elif step == "skip":
             commits.skip([reply], is_logged=True)
@@ -70,7 +70,8 @@ def test_nothing_leaves_before_a_crash_could_no_longer_undo_it(seed, interval):
 
 def test_the_outbox_stays_closed_until_the_checkpoint():
     commits = new_commits()
-    journaled, plain = (Mock(route=Mock(is_journaled=each)) for each in (True, False))
+    call = Mock(arguments=b"")
+    journaled, plain = (Mock(route=Mock(is_journaled=each), call=call) for each in (True, False))
     commits.add([], [journaled, plain])
     assert commits.take_calls_ahead() == [plain]
     with pytest.raises(AssertionError):
@@ -94,6 +95,25 @@ def test_a_commit_waits_only_for_quick_methods_and_not_for_ever():
         commits.record_run("quick", 0.0001)
         group_len += 1
     assert group_len == pytest.approx(140, abs=1)
+
+
+@pytest.mark.parametrize(
+    ("reply_kib", "call_kib", "row_kib", "group_len"),
+    [(32, 0, 0, 128), (0, 32, 0, 128), (0, 0, 128, 512), (0, 0, 8192, 64), (1, 1, 1, 2010)],
+)
+def test_slow_commits_do_not_let_a_large_group_grow(reply_kib, call_kib, row_kib, group_len):
+    commits = new_commits()
+    commits.commit_s = 1.0
+    reply = b"caller", 1, bytes(reply_kib << 10), False
+    held = Mock(call=Mock(arguments=bytes(call_kib << 10)))
+    for _ in range(2):
+        turns = 0
+        while not turns or commits.may_wait_for("quick", turns * row_kib << 10):
+            commits.add([reply], [held])
+            commits.record_run("quick", 0.0010001)
+            turns += 1
+        assert turns == group_len
+        commits.on_checkpoint()
 
 
 def test_the_next_incarnation_learns_what_the_last_one_was_doing():
