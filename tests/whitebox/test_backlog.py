@@ -22,7 +22,7 @@ SMALL, LARGE = 150, 1500
 BESIDE_MAX, THROUGH_MAX = 2, 15
 """The growth of the work of an operation beside a pile, and of one that needs all of it."""
 REPEATS, OUTLIERS = 9, 3
-"""The most expensive repeats do not count, because amortized work may fall into any of them."""
+"""A function's most expensive repeats do not count, because amortized work may fall into any."""
 BESIDE_BYTES_MIN, THROUGH_BYTES_MIN = 16 << 10, 512 << 10
 """Fewer bytes count as this many. A checkpoint repeats up to 64 replies, and a smaller journal has
 not yet paid the amortized cost of its rewrites."""
@@ -70,10 +70,12 @@ def restart_and_drain(setting, steps):
 
 
 def without_outliers(runs):
-    for each in runs:
-        del each.lines[CENSUS]
-    lines = sorted((each.lines for each in runs), key=Counter.total)[:-OUTLIERS]
-    return Work(sum(lines, Counter()), sum(sorted(each.written_bytes for each in runs)[:-OUTLIERS]))
+    def trimmed(values):
+        return sum(sorted(values)[:-OUTLIERS])
+
+    functions = {function for each in runs for function in each.lines} - {CENSUS}
+    lines = {function: trimmed(each.lines[function] for each in runs) for function in functions}
+    return Work(Counter(lines), trimmed(each.written_bytes for each in runs))
 
 
 def excesses(name, small, large):
