@@ -8,6 +8,7 @@ import psutil
 import pytest
 
 import zray
+from tests.knobs import shrunk
 from tests.multinode.test_revival import kill
 from tests.multinode.test_voters import start
 from tests.property.durable_model import files_of, write_files
@@ -48,6 +49,13 @@ def node(own_nodes, no_leaks):
         yield
 
 
+@pytest.fixture
+def small_slices():
+    """Each slice of a deletion is a replicated commit, so the tiny ones would take minutes."""
+    with shrunk({"actors.keyed.deletions._SLICE_ROWS": 64}):
+        yield
+
+
 def close(model, directory):
     model.shelves.close()
     wait_until(lambda: not any(each.is_running for each in read_directory(str(directory)).actors))
@@ -64,7 +72,7 @@ def test_keys_agree_with_the_oracle_through_faults_of_their_shard(node, model, t
 
 
 @pytest.mark.parametrize("model", sweep(range(100, 104), in_ci=1), indirect=True)
-def test_keys_agree_with_the_oracle_through_a_failover_and_a_restore(place, model):
+def test_keys_agree_with_the_oracle_through_a_failover_and_a_restore(small_slices, place, model):
     def join(name):
         return start(place, name, "--join", head["address"], "--resources", '{"fit": 1}')
 
