@@ -46,6 +46,13 @@ class BundleRequest(Struct, eq=False):
     """Called once: with True at the request's turn, or with False if it cannot expect one."""
 
 
+class _Renewal(Struct):
+    """An expired request of another node, whose tasks still count until that node can ask again."""
+
+    request: WorkerRequest
+    due_at: float
+
+
 class Claims:
     """The claims on one node's resources."""
 
@@ -61,6 +68,7 @@ class Claims:
         """The free units that stay idle for larger claims."""
         self._passed_shares: dict[Hashable, float] = {}
         """Those of the last claims. Work that waits alone has no claim, but must keep its age."""
+        self._renewals: list[_Renewal] = []
         self._has_started = self._is_outdated = False
         self._turns = itertools.count()
         cpus = max(1, state.resources.total.get(CPU, 0) // RESOURCE_UNITS)
@@ -112,7 +120,8 @@ class Claims:
             is_advancing = state.now - max(claim.since, claim.yielded_at) < PATIENCE_S
             workers = self._workers_of(claim.job) if claim.is_yielding and is_advancing else ()
             blocked = {each.process for each in workers if self._has_just_blocked(each)}
-            claim.count = int(has_memory and not (blocked and blocked - self._creators()))
+            is_held = (blocked and blocked - self._creators()) or self._awaits_renewal(claim)
+            claim.count = int(has_memory and not is_held)
             yield claim
         yield from self._collect_bundles(keys)
 
@@ -137,6 +146,7 @@ class Claims:
                 claim = Claim(request, request.job, needs, needs, next(self._turns), state.now)
                 claim.parts, claim.is_lasting = request.parts, True
             claim.is_yielding = self._must_yield(claim, keys, is_awaited=True)
+            claim.count = int(not self._awaits_renewal(claim))
             yield claim
 
     def _collect_requests(self, keys: list[SchedulingKey]) -> Iterator[Claim]:
@@ -232,9 +242,7 @@ class Claims:
         times = [
             self.queued_at(key) for key in keys if _is_of(job, key.env) and key.amounts in sizes
         ]
-        for request in self._state.worker_requests:
-            if request.is_for_tasks and _is_of(job, request.env) and request.resources in sizes:
-                times.append(request.queued_at)
+        times += [each.queued_at for each in self._remote_tasks(job) if each.resources in sizes]
         for worker, grant in self._workers_of(job).items():
             if worker.outstanding and not worker.blocked and grant.amounts in sizes:
                 times.append(self._arrived_at(worker.outstanding[0]))
@@ -259,16 +267,32 @@ class Claims:
         """Return the amounts of a job's waiting and running tasks."""
         state = self._state
         waiting = (*keys, *(each.scheduling_key for each in state.lease_requests))
-        remote = (each for each in state.worker_requests if each.is_for_tasks)
         return [
             *(key.amounts for key in waiting if _is_of(job, key.env)),
-            *(each.resources for each in remote if _is_of(job, each.env)),
+            *(each.resources for each in self._remote_tasks(job)),
             *(
                 grant.amounts
                 for worker, grant in self._workers_of(job).items()
                 if not worker.blocked or self._has_just_blocked(worker)
             ),
         ]
+
+    def _remote_tasks(self, job: str) -> list[WorkerRequest]:
+        """Return the requests that stand for a job's queued tasks on other nodes."""
+        pending = (each for each in self._state.worker_requests if each.is_for_tasks)
+        return [each for each in pending if _is_of(job, each.env)] + self._expired(job)
+
+    def _expired(self, job: str) -> list[WorkerRequest]:
+        requests = (each.request for each in self._renewals if each.due_at > self._state.now)
+        return [each for each in requests if _is_of(job, each.env)]
+
+    def _awaits_renewal(self, claim: Claim) -> bool:
+        """Return whether a claim yields to tasks that have no claim just now."""
+        return claim.is_yielding and bool(self._expired(claim.job))
+
+    def request_expired(self, request: WorkerRequest) -> None:
+        if request.is_for_tasks:
+            self._renewals.append(_Renewal(request, self._state.now + IN_TRANSIT_S))
 
     def _workers_of(self, job: str) -> dict[WorkerState, Grant]:
         return {
@@ -337,6 +361,7 @@ class Claims:
 
     def sweep(self) -> None:
         self.holders.forget_jobs()
+        self._renewals = [each for each in self._renewals if each.due_at > self._state.now]
         for claim in self.by_name.values():
             claim.can_fit = None
 

@@ -327,6 +327,7 @@ class RemoteGrants:
                 if self._may_stay(pending):
                     pending.deadline = now + _REQUEST_TIMEOUT_S
                 else:
+                    self._claims.request_expired(pending.request)
                     self._refuse(pending)
         waiting = list(self._claims.waiting()) if self.leases else []
         if not waiting:

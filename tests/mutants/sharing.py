@@ -67,6 +67,13 @@ SHARING = (
         "tests/brokers/scheduling/test_fair_share.py -k bounded",
     ),
     Fault(
+        "sharing: an actor starts between two requests of a node's tasks",
+        "brokers/scheduling/remote_grants.py",
+        "self._claims.request_expired(pending.request)",
+        "self._claims.request_expired(pending.request), self._claims._renewals.clear()",
+        "tests/sim/test_sharing.py -k between_two",
+    ),
+    Fault(
         "sharing: actors shut out earlier tasks",
         "brokers/scheduling/claims.py",
         "if not claim.holds:",

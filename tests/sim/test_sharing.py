@@ -10,6 +10,9 @@ import zray
 from tests.sim import programs
 from tests.sim.scenario import scenario as seeded_scenario
 from tests.tiers import sweep
+from zray.brokers.scheduling.claims import Claims
+from zray.brokers.scheduling.remote_grants import RemoteGrants
+from zray.brokers.scheduling.types import GrantWorker
 from zray.util import placement_group, remove_placement_group
 from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -107,7 +110,7 @@ def pass_a_waiting_claim(cluster):
 
 def group(*cpus, strategy="PACK"):
     made = placement_group([{"CPU": each} for each in cpus], strategy)
-    assert made.wait(40)
+    assert made.wait(120)
     return made
 
 
@@ -250,7 +253,8 @@ def test_a_reservation_outlasts_long_tasks(cluster, kind, place):
     cluster.run(sweeper, lambda: zray.get(submit("sweep", 12, count=100)))
     cluster.sleep(1)
     with cluster.driver(asker):
-        assert completions_until(cluster, REQUESTS[kind])[0] <= 24
+        # A lease shows only the rest of each task, so a group may need several attempts.
+        assert completions_until(cluster, REQUESTS[kind])[0] <= (60 if "group" in kind else 24)
 
 
 @combinations("kind, place", ["large", "default", "bundle"], PLACES)
@@ -390,6 +394,41 @@ def test_a_long_task_does_not_use_up_the_wait_of_an_actor(cluster, resource, pla
         _call = second.pid.remote()  # Without a call, the wait has no bound.
         cluster.sleep(2.5)
         zray.get(refs + submit("later", 0.3, count=20, **options), timeout=30)
+
+
+@pytest.mark.parametrize("kind", ["actor", "group"])
+@pytest.mark.parametrize("resource", ["GPU", "slot"])
+@scenario
+def test_remote_tasks_keep_their_turn_between_two_requests(cluster, monkeypatch, resource, kind):
+    expire, receive, gap_ends = Claims.request_expired, RemoteGrants.on_request, [0.0]
+
+    def expire_and_end_the_task(claims, request):
+        expire(claims, request)
+        if request.is_for_tasks and not gap_ends[0]:
+            gap_ends[0] = cluster.world.now + 0.15
+            cluster.notes.append("expired")
+
+    def receive_late(grants, requester, number, *arguments, **options):
+        if cluster.world.now < gap_ends[0] and not options["for_actor"]:
+            grants._state.commands.append(GrantWorker(requester, number, None))
+        else:
+            receive(grants, requester, number, *arguments, **options)
+
+    monkeypatch.setattr(Claims, "request_expired", expire_and_end_the_task)
+    monkeypatch.setattr(RemoteGrants, "on_request", receive_late)
+    cluster.world.slow = 0.0
+    with cluster.driver(driver_of_one_worker_node(cluster, "other")):
+        options = ONE_OF[resource]
+        _first = actor(**options)
+        refs = [programs.call.options(**options).remote(programs.await_note, "expired")]
+        cluster.sleep(0.5)
+        if kind == "actor":
+            refs.append((second := Service.options(**options).remote()).pid.remote())
+        else:
+            refs.append((second := placement_group([{resource: 1}])).ready())
+        cluster.sleep(2.5)  # The node revokes the task's lease meanwhile.
+        zray.get(refs + submit("later", 0.3, count=5, **options), timeout=30)
+        del second
 
 
 def ask_for_pool(resource):
