@@ -210,9 +210,9 @@ class Commits:
     def add_turn(self, replies: Sequence[Reply]) -> None:
         """Do as add() does for a turn that has sent nothing, and so may be a read."""
         self.running = self.completed = self.completed + 1
-        self.unconfirmed += replies
         for _client, _number, outcome, _is_special in replies:
             self._withheld_bytes += len(outcome)
+        self.unconfirmed += replies
         self._withhold(replies)
 
     def add_awaited(self, calls: Sequence[HeldCall]) -> None:
