@@ -76,7 +76,7 @@ class ShardStore(StateStore):
         info = execution.info
         self.instance_class = instance_class
         self.anchor = info.database
-        self._rows, self.recent = rows, RecentRows(rows)
+        self._rows, self._recent = rows, RecentRows(rows)
         self._has_rows_record = False
         self._thread = get_ident()
         self.flush_lock = RLock()
@@ -117,7 +117,7 @@ class ShardStore(StateStore):
 
     def write_changes(self, journal: Journal, /, *, is_complete: bool) -> None:
         is_complete |= not self._has_rows_record
-        rows = self.recent.take_for_checkpoint(is_complete=is_complete)
+        rows = self._recent.take_for_checkpoint(is_complete=is_complete)
         if rows or is_complete:
             journal.append(ROWS, packb((is_complete, rows)))
         self.has_changes, self._has_rows_record = False, True
@@ -127,7 +127,7 @@ class ShardStore(StateStore):
 
     def after_checkpoint(self, sync: Callable[[], None], /) -> None:
         """Move the recent rows to the database if that is due."""
-        named, recent, database = self.anchor.version, self.recent, self._database
+        named, recent, database = self.anchor.version, self._recent, self._database
         assert named is not None
         if not (recent.is_flush_due(named.generation) or database.may_shrink(recent.removed_rows)):
             return
@@ -139,7 +139,7 @@ class ShardStore(StateStore):
             if self._rows and not database.commit(self._rows, recent.nbytes):
                 return
             self._rows.clear()
-            self.recent, self._has_rows_record = RecentRows(self._rows), False
+            self._recent, self._has_rows_record = RecentRows(self._rows), False
             self.has_changes = False
             database.compact(named)
 
@@ -180,14 +180,14 @@ class ShardStore(StateStore):
     def put(self, row: bytes, value: bytes | None) -> None:
         """Write a row. None deletes it."""
         self.before_write()
-        self.recent.put(row, value)
+        self._recent.put(row, value)
         if row[:1] != HOLE:  # A hole matters only beside the call numbers of a checkpoint.
             self.has_changes = True
 
     def add(self, row: bytes, value: bytes) -> None:
         """Write a row that does not exist."""
         self.before_write()
-        self.recent.add(row, value)
+        self._recent.add(row, value)
         if row[:1] != HOLE:
             self.has_changes = True
 
@@ -197,7 +197,7 @@ class ShardStore(StateStore):
         older = (
             each for each in self._database.scan(prefix, start) if prefix + each[0] not in rows
         )
-        return iter(heapq.merge(self.recent.scan(prefix, start), older))
+        return iter(heapq.merge(self._recent.scan(prefix, start), older))
 
     def has_rows(self, prefix: bytes) -> bool:
         return any(self.scan(prefix))

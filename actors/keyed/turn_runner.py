@@ -102,8 +102,8 @@ class TurnRunner:
             self._random.enter(turn.activation)
             self._watchdog.lend()
             return
-        commits, rows_bytes = self._commits, self._store.recent.nbytes
-        if commits.is_dirty and not commits.may_wait_for(turn.target.method, rows_bytes):
+        commits = self._commits
+        if commits.is_dirty and not commits.may_wait_for(turn.target.method):
             fibers.turn = None  # The checkpoint is no part of the turn.
             self._commit()
             self._context.runtime.sender.flush()

@@ -66,9 +66,8 @@ _DELAY_S = 0.01
 """The time for which such methods may delay a commit."""
 _WITHHELD_BYTES_MAX = knobs.tunes(4 << 20, tiny=1)
 """A shard's group grows beyond BATCH_MAX turns only while its replies and calls are smaller. A
-large group makes a slow commit, which would let the next group be larger still."""
-_ROWS_BYTES_MAX = knobs.tunes(64 << 20, tiny=1)
-"""The same for its rows. This limit is higher, because a key's turns share one write of its row."""
+large group makes a slow commit, which would let the next group be larger still. Rows do not count:
+a key's turns share one write of its row, so smaller groups would write hot keys more often."""
 _METHODS_MAX = knobs.rebuilds(256, tiny=1)
 """The number of methods whose durations are remembered. A forgotten one is measured again."""
 
@@ -243,13 +242,9 @@ class Commits:
     def record_delay(self, took_s: float) -> None:
         self._delayed_s += took_s
 
-    def may_wait_for(self, method: MethodField, rows_bytes: int = 0) -> bool:
-        """Return whether a run of this method may share the checkpoint of the dirty calls.
-
-        Args:
-            rows_bytes: the size of the rows that a shard's database lacks.
-        """
-        is_large = self._withheld_bytes >= _WITHHELD_BYTES_MAX or rows_bytes >= _ROWS_BYTES_MAX
+    def may_wait_for(self, method: MethodField) -> bool:
+        """Return whether a run of this method may share the checkpoint of the dirty calls."""
+        is_large = self._withheld_bytes >= _WITHHELD_BYTES_MAX
         if is_large and self.completed - self.checkpointed >= BATCH_MAX:
             return False
         is_quick = min(self._runs_s.get(method, (inf,))) < _QUICK_S + self.commit_s

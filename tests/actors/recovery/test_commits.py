@@ -98,17 +98,17 @@ def test_a_commit_waits_only_for_quick_methods_and_not_for_ever():
 
 
 @pytest.mark.parametrize(
-    ("reply_kib", "call_kib", "row_kib", "group_len"),
-    [(32, 0, 0, 128), (0, 32, 0, 128), (0, 0, 128, 512), (0, 0, 8192, 64), (1, 1, 1, 2010)],
+    ("reply_kib", "call_kib", "group_len"),
+    [(32, 0, 128), (0, 32, 128), (1024, 0, 64), (1, 1, 2010)],
 )
-def test_slow_commits_do_not_let_a_large_group_grow(reply_kib, call_kib, row_kib, group_len):
+def test_slow_commits_do_not_let_a_large_group_grow(reply_kib, call_kib, group_len):
     commits = new_commits()
     commits.commit_s = 1.0
     reply = b"caller", 1, bytes(reply_kib << 10), False
     held = Mock(call=Mock(arguments=bytes(call_kib << 10)))
     for _ in range(2):
         turns = 0
-        while not turns or commits.may_wait_for("quick", turns * row_kib << 10):
+        while not turns or commits.may_wait_for("quick"):
             commits.add([reply], [held])
             commits.record_run("quick", 0.0010001)
             turns += 1
