@@ -4,7 +4,7 @@
 
 export CI="${CI:-true}"
 
-# The whole suite runs on the oldest version, and on the newest one for which PyTorch has a build.
+# CI runs the suite on the oldest version, and on the newest one for which PyTorch 2.13 has a build.
 suite_pythons=(3.11 3.14)
 # These platforms run the tests with the marker `introspection` in addition to the smoke suite.
 introspection_pythons=(3.15)
@@ -42,7 +42,8 @@ add() {
 # The tests of tensors need PyTorch, which the fast tier does not install: it is a large download.
 ensure_libraries() {
   ensure_environment dev test
-  add torch==2.13.0
+  # PyTorch 2.15 is the first release with a build for Python 3.15.
+  add "torch==2.13.0; python_version < '3.15'" "torch==2.15.0; python_version >= '3.15'"
   # unidist has no wheel for 3.14, and its build imports Cython without declaring it.
   add cython==3.3.2
   add --no-deps --no-build-isolation -r tests/libraries/requirements.txt
