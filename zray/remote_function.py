@@ -479,7 +479,8 @@ class RemoteFunction(CalledWithOptions):
             alone = self._is_wrapped_generator or self._returns == STREAMING
             code = self._code.export = _export(runtime, function, alone=alone)
             runtime.job.refresh_modules()
-            if code.function_id == loading_code.code_id:
+            running = global_state.execution() if loading_code.is_active else None
+            if running is not None and running.name == self._name:
                 # Without a wait for the task this ends, so it is no error.
                 text = "zray: each worker of %s submits it once more: %s"
                 logging.getLogger("zray").warning(text, self._name, loading_code.EXPLANATION)

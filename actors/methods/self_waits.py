@@ -214,7 +214,7 @@ def _error(waiter: _Waiter, timeout_s: float | None, *, is_blocking: bool) -> er
         f"deadlock: {waiter.running.name} waits for a call to its own actor, which cannot finish"
         f" before this method returns. {advice}"
     )
-    if loading_code.code_id:
+    if loading_code.is_active:
         text = f"deadlock: the actor waits for itself while it starts: {loading_code.EXPLANATION}"
     if timeout_s is None:
         return errors.DeadlockError(text)

@@ -148,7 +148,7 @@ class WorkerProcess(ExecutionContext):
         code = self._code.get(code_id)
         if code is None:
             try:
-                with loading_code.of(code_id):
+                with loading_code.active():
                     code = self._fetch_and_load(code_id)
             except LOAD_ERRORS as error:
                 self.load_failed(error)

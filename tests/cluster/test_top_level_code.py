@@ -27,6 +27,18 @@ call = lambda: counter.read.remote()
 """
 NAMED = 'counter = Counter.options(name="c", get_if_exists=True).remote()'
 KEYS = 'counter = zray.KeyedActors(Counter, name="keys", shards=2)[1]'
+BY_VALUE = """
+import os
+
+IMPORTER = os.getpid()  # Each process pickles the class differently.
+
+@zray.remote
+class Decorated:
+    def read(self):
+        return IMPORTER and Counter().read()
+
+counter = Decorated.remote()
+"""
 
 
 def serve(place, module):
@@ -40,10 +52,11 @@ def serve(place, module):
         KEYS,
         f"embedded = zray.embed()\n{KEYS}",
         "counter = Counter.remote()",
+        BY_VALUE,
         'counter = Counter.options(name="c", recovery="state", durable="run").remote()',
         f"{NAMED}\nzray.get(call())",
     ],
-    ids=["keys", "embed", "endless chain", "durable", "wait"],
+    ids=["keys", "embed", "endless chain", "chain by value", "durable", "wait"],
 )
 def test_the_error_says_where_the_line_belongs(place, lines):
     said = serve(place, CLASS + lines)
@@ -57,16 +70,28 @@ def test_a_top_level_that_ends_by_itself_works(place, lines):
     assert serve(place, CLASS + lines) == "7\n"
 
 
+def test_a_top_level_may_create_an_actor_of_another_class_with_the_same_name(place):
+    place.program("class Counter:\n    def other(self): ...", "library.py")
+    lines = """
+import library
+other = zray.remote(library.Counter).remote()
+call = lambda: Counter.remote().read.remote()
+"""
+    assert serve(place, CLASS + lines) == "7\n"
+
+
 def test_a_task_that_its_own_module_submits_is_reported(place):
     module = """
-        import zray
+        import os, zray
+
+        IMPORTER = os.getpid()  # Each process pickles the task differently.
 
         def helper():
             return 7
 
         @zray.remote
         def task():
-            return helper()
+            return IMPORTER and helper()
 
         call = task.remote
         first = call()

@@ -337,7 +337,7 @@ class ActorClass(CalledWithOptions):
             signature_of(self._cls).bind(*args, **kwargs)
         assert facts.exported is not None
         _runtime, class_id, refs = facts.exported
-        if loading_code.code_id and _repeats_own_creation(class_id, spec):
+        if loading_code.is_active and _repeats_own_creation(spec):
             raise errors.UserError(
                 f"each actor of {self.__name__} would create another: {loading_code.EXPLANATION}"
             )
@@ -470,14 +470,16 @@ class Actor:
         return actor_class(cls).options(**options)
 
 
-def _repeats_own_creation(class_id: bytes, spec: ActorSpec) -> bool:
+def _repeats_own_creation(spec: ActorSpec) -> bool:
     """Return whether a worker that loads its actor's class is to create that actor again."""
     running = global_state.execution()
     if running is None or not running.info.actor_id:
         return False
+    own = running.info.spec
     if spec.name:
-        return (spec.namespace, spec.name) == (running.info.spec.namespace, running.info.spec.name)
-    return class_id == loading_code.code_id and spec.isolation == "process"
+        return (spec.namespace, spec.name) == (own.namespace, own.name)
+    is_own_class = spec.class_name == own.class_name and spec.methods.keys() == own.methods.keys()
+    return is_own_class and spec.isolation == "process"
 
 
 def before_durable_creation(runtime: CoreWorker, options: ActorOptions) -> None:

@@ -31,9 +31,13 @@ _PINNED_BYTES_MAX = knobs.rebuilds(32 << 20)
 
 
 class LoadingCode(threading.local):
-    """The function or class that a worker's thread is loading, which may import user modules."""
+    """Whether a worker's thread is loading a function or a class, which may import user modules.
 
-    code_id = b""
+    The code's id cannot show whether such a module exports that code again. A pickle by value
+    depends on the module's globals and on the identity of strings, which differ between processes.
+    """
+
+    is_active = False
     EXPLANATION = (
         "a worker imports a module to load a class or a function, and the top level of that module"
         " runs this line again. Move the line into a function, or under"
@@ -42,12 +46,12 @@ class LoadingCode(threading.local):
     )
 
     @contextmanager
-    def of(self, code_id: bytes) -> Generator[None]:
-        outer, self.code_id = self.code_id, code_id
+    def active(self) -> Generator[None]:
+        outer, self.is_active = self.is_active, True
         try:
             yield
         finally:
-            self.code_id = outer
+            self.is_active = outer
 
 
 loading_code = LoadingCode()

@@ -47,7 +47,7 @@ def embed(
         reason = "a task or an actor uses zray without it"
         raise errors.OptionError(
             "zray.embed() is for programs that start on their own:"
-            f" {loading_code.EXPLANATION if loading_code.code_id else reason}",
+            f" {loading_code.EXPLANATION if loading_code.is_active else reason}",
             option="address",
         )
     if type(reconnect) is not bool:
