@@ -1,6 +1,6 @@
 """Selects the stored fixture whose bytecode this Python can load.
 
-A release writes its fixtures on the oldest and on the newest Python of the whole suite. The file of
+A release writes its fixtures on both versions of Python on which CI runs the suite. The file of
 Python 3.11 has the plain name. That of another version is in a subdirectory such as python3.14.
 """
 

@@ -4,6 +4,7 @@ release_0_1_tables_writer.py wrote the fixture with that release. Never write it
 """
 
 import pickle
+import sys
 import tarfile
 from pathlib import Path
 
@@ -52,8 +53,13 @@ def test_stored_pickles_find_the_modules_that_they_name(restored):
         assert zray.get(load("actor class").remote().add.remote(2), timeout=30) == 2
         assert load("instance").x == 3
     else:
-        for name in ("function", "actor class", "instance"):
-            with pytest.raises(zray.errors.SerializationError, match=REFUSAL_OF_0_1):
+        refusal = zray.errors.SerializationError, REFUSAL_OF_0_1
+        refusals = dict.fromkeys(("function", "actor class", "instance"), refusal)
+        if sys.version_info >= (3, 15):
+            # Pickle misses a private class of `dataclasses` before it reaches any code of zray.
+            refusals["instance"] = AttributeError, "_MISSING_TYPE"
+        for name, (kind, text) in refusals.items():
+            with pytest.raises(kind, match=text):
                 load(name)
     assert load("array").tolist() == [[0, 3], [1, 4], [2, 5]]
     assert load("placement group").bundle_specs == [{"CPU": 1}]
