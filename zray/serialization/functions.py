@@ -74,7 +74,7 @@ def load(data: bytes) -> Any:
         raise SerializationError(
             "a function or class could not be loaded in this process:"
             f" {type(error).__name__}: {error}. The modules that it imports must be"
-            " installed on every node"
+            " installed on every node, and stored code needs the version of Python that wrote it"
         ) from error
 
 

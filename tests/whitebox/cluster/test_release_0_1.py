@@ -4,6 +4,7 @@ release_0_1_writer.py wrote the fixtures with that release. Never write them aga
 """
 
 import lzma
+import sys
 from pathlib import Path
 
 import msgpack
@@ -51,6 +52,8 @@ CALLS = {
 }
 """The args, the kwargs and the lineage references of each call."""
 WITH_CODE = ("own value", "own value among others")
+# Python 3.15 lacks a private class of `dataclasses`, which these pickles name before their code.
+DATACLASS_REFUSAL = REFUSAL_OF_0_1 if sys.version_info < (3, 15) else "the version of Python that"
 TASK_NAMES = {"named": "rollout 7", "named with refs": "rollout 8"}
 MAPS = {
     "plain map": ([1, "a", None], {}),
@@ -117,7 +120,7 @@ def test_a_call_has_its_values_name_and_lineage(runtime, form, writable):
     # A restarted actor converts the arguments of its unfinished tasks to the current format.
     for data in (stored, unpack_record(stored).pack()):
         if form in WITH_CODE and PYTHON != FIRST_PYTHON:
-            with pytest.raises(zray.errors.SerializationError, match=REFUSAL_OF_0_1):
+            with pytest.raises(zray.errors.SerializationError, match=DATACLASS_REFUSAL):
                 RecordedValues(runtime).load_arguments(data, writable)
         else:
             found = RecordedValues(runtime).load_arguments(data, writable)
