@@ -17,13 +17,14 @@ from tests.netns.failed_runs import keeping_logs
 pytestmark = pytest.mark.no_retry
 
 
-@pytest.mark.timeout(700)
+@pytest.mark.timeout(900)
 @pytest.mark.usefixtures("namespaces", "no_leaks")
 def test_no_money_is_lost_or_doubled(run_folder: Path) -> None:
     folder = Path(tempfile.mkdtemp(prefix="b", dir=run_folder))
     cluster = Cluster(folder, grace_s=4.0, has_voters=True)
-    # A partition may restart all nodes, which is slow while other tests run.
-    checker = Checker(cluster, seed=2, rate=30.0, bound_s=120.0)
+    # A restart of all nodes keeps two cores busy for half a minute. Beside other tests of separate
+    # hosts it can take over two minutes, with workers that miss their time to start.
+    checker = Checker(cluster, seed=2, rate=30.0, bound_s=240.0)
     mode = link_modes.current() or "first"
     with link_modes.applied(mode), keeping_logs(folder, "bank"), closing(checker):
         checker.open()
