@@ -210,7 +210,8 @@ def read_where(fields: Sequence[Any] | None) -> NodeConstraints:
     """
     if fields is None:
         return ANYWHERE
-    strategy, node, soft, selector, group, preferred = (*fields, None, None)[:6]
+    padded: Sequence[Any] = (*fields, None, None)
+    strategy, node, soft, selector, group, preferred = padded[:6]
     group_id, bundle, _captures = group or (b"", -1, False)
     where = NodeConstraints(
         parse_selector(selector),

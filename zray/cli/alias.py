@@ -24,7 +24,7 @@ from zray.cli.doctor_checks import OK, Finding
 app = typer.Typer(
     name="alias",
     no_args_is_help=True,
-    help="Install or remove a package and a command `ray` that are aliases of zray.",
+    description="Install or remove a package and a command `ray` that are aliases of zray.",
 )
 
 _INSTALLER = "zray-node\n"
@@ -40,7 +40,8 @@ _COMMAND_HEADER = "#!/bin/sh\n# This command is an alias of zray, and not Ray.\n
 )
 def install(
     ray_version: Annotated[
-        str, typer.Option(metavar="VERSION", help="The version of Ray that the alias reports.")
+        str,
+        typer.Option(metavar="VERSION", description="The version of Ray that the alias reports."),
     ] = RAY_VERSION,
 ) -> None:
     """Make `import ray` load zray in this Python environment, and provide the `ray` command.

@@ -25,13 +25,13 @@ EXAMPLES = """Examples:
 
 
 def _option(metavar: str, text: str, *names: str) -> Any:
-    return typer.Option(*names, metavar=metavar, help=text)
+    return typer.Option(*names, metavar=metavar, description=text)
 
 
 def autoscale(
     args: Annotated[
         list[str] | None,
-        typer.Argument(help="After --: options for sbatch, or else for `zray-node start`."),
+        typer.Argument(description="After --: options for sbatch, or else for `zray-node start`."),
     ] = None,
     provider: Annotated[str | None, _option("NAME", "local, slurm, command or kubernetes.")] = None,
     least: Annotated[int | None, _option("N", "Nodes to keep. Default: 0.", "--min")] = None,

@@ -30,7 +30,8 @@ _CONNECT_TIMEOUT_S = 2.0
 
 def backup(
     file: Annotated[
-        str, typer.Argument(metavar="FILE", help="The file to write. It is replaced atomically.")
+        str,
+        typer.Argument(metavar="FILE", description="The file to write. It is replaced atomically."),
     ],
     directory: Dir = None,
     as_json: Json = False,
@@ -147,7 +148,10 @@ class _Attempt:
 
 def recover(
     directory: Annotated[
-        str, typer.Argument(metavar="DIR", help="The directory of a stopped node that was a voter.")
+        str,
+        typer.Argument(
+            metavar="DIR", description="The directory of a stopped node that was a voter."
+        ),
     ],
     keys: Keys = None,
     as_json: Json = False,

@@ -104,7 +104,10 @@ def _version(requested: bool) -> None:
 @app.callback()
 def _root(
     version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version.")
+        bool,
+        typer.Option(
+            "--version", callback=_version, is_eager=True, description="Print the version."
+        ),
     ] = False,
 ) -> None:
     """Start, inspect and stop zray nodes and clusters, and run programs on them."""
@@ -121,8 +124,12 @@ def _root(
 """
 )
 def start(
-    num_cpus: Annotated[float | None, typer.Option(help="CPUs to offer. Default: all.")] = None,
-    num_gpus: Annotated[float | None, typer.Option(help="GPUs to offer. Default: all.")] = None,
+    num_cpus: Annotated[
+        float | None, typer.Option(description="CPUs to offer. Default: all.")
+    ] = None,
+    num_gpus: Annotated[
+        float | None, typer.Option(description="GPUs to offer. Default: all.")
+    ] = None,
     memory: Memory = None,
     resources: Resources = None,
     object_store_memory: ObjectStoreMemory = None,
@@ -211,13 +218,14 @@ def status(
     address: Address = None,
     keys: AddressKeys = None,
     check: Annotated[
-        bool, typer.Option("--check", help="Exit with code 4 if there is a problem.")
+        bool, typer.Option("--check", description="Exit with code 4 if there is a problem.")
     ] = False,
     ready: Annotated[
         bool,
         typer.Option(
             "--ready",
-            help="For a rollout: exit with code 4 until this node's replica of the GCS has caught"
+            description="For a rollout: exit with code 4 until this node's replica of the GCS"
+            " has caught"
             " up, and all journals have their copies.",
         ),
     ] = False,
@@ -225,7 +233,7 @@ def status(
         float | None,
         typer.Option(
             metavar="SECONDS",
-            help="Report an actor whose waiting calls have not advanced for this long."
+            description="Report an actor whose waiting calls have not advanced for this long."
             " Default: 30; 0 reports none.",
         ),
     ] = None,
@@ -265,22 +273,24 @@ def list_rows(
     of: Annotated[
         str,
         typer.Argument(
-            metavar="CLASS", help=f"What to list: {', '.join(STATE_TABLES)}.", show_default=False
+            metavar="CLASS",
+            description=f"What to list: {', '.join(STATE_TABLES)}.",
+            show_default=False,
         ),
     ],
     where: Annotated[
         list[str] | None,
         typer.Option(
             metavar="COLUMN=VALUE",
-            help="Show only matching rows; COLUMN!=VALUE also works. Can be repeated.",
+            description="Show only matching rows; COLUMN!=VALUE also works. Can be repeated.",
         ),
     ] = None,
-    limit: Annotated[int, typer.Option(min=0, help="Maximum number of rows.")] = 100,
+    limit: Annotated[int, typer.Option(ge=0, description="Maximum number of rows.")] = 100,
     detail: Annotated[
-        bool, typer.Option("--detail", help="Show all columns in full, a line for each.")
+        bool, typer.Option("--detail", description="Show all columns in full, a line for each.")
     ] = False,
     largest: Annotated[
-        bool, typer.Option("--largest", help="For objects: list the largest ones first.")
+        bool, typer.Option("--largest", description="For objects: list the largest ones first.")
     ] = False,
     directory: Dir = None,
     address: Address = None,
@@ -311,24 +321,26 @@ def dashboard(
         int | None,
         typer.Option(
             metavar="PORT",
-            help="Port to listen on. Default: 6390, or a free port if that is taken.",
+            description="Port to listen on. Default: 6390, or a free port if that is taken.",
         ),
     ] = None,
     opens: Annotated[
-        bool, typer.Option("--open", help="Open the dashboard in your browser.")
+        bool, typer.Option("--open", description="Open the dashboard in your browser.")
     ] = False,
     host: Annotated[
         str,
         typer.Option(
             metavar="IP",
-            help="Address to listen on. Any address but loopback needs --certificate and --key.",
+            description="Address to listen on. Any address but loopback needs --certificate and"
+            " --key.",
         ),
     ] = "127.0.0.1",
     certificate: Annotated[
-        str | None, typer.Option(metavar="FILE", help="TLS certificate (PEM), to serve HTTPS.")
+        str | None,
+        typer.Option(metavar="FILE", description="TLS certificate (PEM), to serve HTTPS."),
     ] = None,
     key: Annotated[
-        str | None, typer.Option(metavar="FILE", help="Private key of --certificate (PEM).")
+        str | None, typer.Option(metavar="FILE", description="Private key of --certificate (PEM).")
     ] = None,
     directory: Dir = None,
 ) -> None:
@@ -364,22 +376,28 @@ def replay(
         str,
         typer.Argument(
             metavar="ACTOR",
-            help="The name or id of an actor on this node, a durable journal, or an --export file.",
+            description="The name or id of an actor on this node, a durable journal, or an"
+            " --export file.",
         ),
     ],
-    to: Annotated[int | None, typer.Option(help="Stop after the call with this number.")] = None,
+    to: Annotated[
+        int | None, typer.Option(description="Stop after the call with this number.")
+    ] = None,
     debug: Annotated[
-        bool, typer.Option("--pdb", help="Run the call given by --to in pdb.")
+        bool, typer.Option("--pdb", description="Run the call given by --to in pdb.")
     ] = False,
     export: Annotated[
         str | None,
-        typer.Option(metavar="FILE", help="Write the calls and the actor's class to a file."),
+        typer.Option(
+            metavar="FILE", description="Write the calls and the actor's class to a file."
+        ),
     ] = None,
     diff: Annotated[
         str | None,
         typer.Option(
             metavar="FILE.py:CLASS",
-            help="Replay the calls with this class, and stop at the first result that differs.",
+            description="Replay the calls with this class, and stop at the first result that"
+            " differs.",
         ),
     ] = None,
     directory: Dir = None,
@@ -401,23 +419,28 @@ def replay(
 )
 def state(
     directory: Annotated[
-        str, typer.Argument(metavar="DIR", help="The directory of `durable=`, or that of a node.")
+        str,
+        typer.Argument(
+            metavar="DIR", description="The directory of `durable=`, or that of a node."
+        ),
     ],
     verify: Annotated[
-        bool, typer.Option("--verify", help="Check every checksum. Damage gives exit code 1.")
+        bool,
+        typer.Option("--verify", description="Check every checksum. Damage gives exit code 1."),
     ] = False,
     salvage: Annotated[
         str | None,
         typer.Option(
             metavar="NEW_DIR",
-            help="Copy the last good state to a new directory, and report what is lost.",
+            description="Copy the last good state to a new directory, and report what is lost.",
         ),
     ] = None,
     last_checkpoint: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="With --salvage, drop this actor's calls after its last checkpoint. Repeatable.",
+            description="With --salvage, drop this actor's calls after its last checkpoint."
+            " Repeatable.",
         ),
     ] = None,
     as_json: Json = False,
@@ -442,7 +465,7 @@ def why(
         str,
         typer.Argument(
             metavar="ID",
-            help=(
+            description=(
                 "The id of a ref (ref.hex()), task, actor or process, or a live actor's name."
                 " An id may be a prefix, or PROCESS:NUMBER."
             ),
@@ -475,12 +498,12 @@ def lineage(
         str,
         typer.Argument(
             metavar="REF",
-            help="An object's id (ref.hex()), a prefix of it, or PROCESS:NUMBER.",
+            description="An object's id (ref.hex()), a prefix of it, or PROCESS:NUMBER.",
         ),
     ],
     svg: Annotated[
         str | None,
-        typer.Option("--svg", metavar="FILE", help="Draw the lineage into this SVG file."),
+        typer.Option("--svg", metavar="FILE", description="Draw the lineage into this SVG file."),
     ] = None,
     directory: Dir = None,
     address: Address = None,
@@ -506,8 +529,8 @@ def lineage(
 """,
 )
 def delete_state(
-    name: Annotated[str, typer.Argument(help="The actor's name.")],
-    namespace: Annotated[str, typer.Option(metavar="NAME", help="The actor's namespace.")],
+    name: Annotated[str, typer.Argument(description="The actor's name.")],
+    namespace: Annotated[str, typer.Option(metavar="NAME", description="The actor's namespace.")],
     directory: Dir = None,
 ) -> None:
     """Delete the journal of a named detached actor that has ended, or whose nodes are gone.
@@ -531,16 +554,20 @@ def delete_state(
 """
 )
 def kill(
-    actor: Annotated[str, typer.Argument(help="The actor's name, its id or a prefix of its id.")],
+    actor: Annotated[
+        str, typer.Argument(description="The actor's name, its id or a prefix of its id.")
+    ],
     namespace: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="The actor's namespace. Default: every namespace."),
+        typer.Option(
+            metavar="NAME", description="The actor's namespace. Default: every namespace."
+        ),
     ] = None,
     restart: Annotated[
         bool,
         typer.Option(
             "--restart",
-            help="End only the current incarnation, as a crash does. It uses a restart.",
+            description="End only the current incarnation, as a crash does. It uses a restart.",
         ),
     ] = False,
     directory: Dir = None,
@@ -566,16 +593,18 @@ def kill(
 )
 def drain(
     node: Annotated[
-        str, typer.Argument(help="A prefix of the node's id, or self for the local node.")
+        str, typer.Argument(description="A prefix of the node's id, or self for the local node.")
     ],
     directory: Dir = None,
     timeout: Annotated[
-        float, typer.Option(min=0, metavar="SECONDS", help="Maximum time to wait for the drain.")
+        float,
+        typer.Option(ge=0, metavar="SECONDS", description="Maximum time to wait for the drain."),
     ] = 300.0,
     force: Annotated[
         bool,
         typer.Option(
-            "--force", help="Stop the node after the timeout, even if work or objects are lost."
+            "--force",
+            description="Stop the node after the timeout, even if work or objects are lost.",
         ),
     ] = False,
     as_json: Json = False,
@@ -607,7 +636,7 @@ def cluster_version(
     directory: Dir = None,
     should_raise: Annotated[
         bool,
-        typer.Option("--raise", help="End an upgrade. No member can go back afterwards."),
+        typer.Option("--raise", description="End an upgrade. No member can go back afterwards."),
     ] = False,
     as_json: Json = False,
 ) -> None:
@@ -638,14 +667,15 @@ def stop(
         bool,
         typer.Option(
             "--force",
-            help=(
+            description=(
                 "Stop even if programs are connected, and kill the node if it has not exited"
                 " after 3 s."
             ),
         ),
     ] = False,
     every: Annotated[
-        bool, typer.Option("--all", help="Stop all nodes that you have started on this machine.")
+        bool,
+        typer.Option("--all", description="Stop all nodes that you have started on this machine."),
     ] = False,
     as_json: Json = False,
 ) -> None:
@@ -674,7 +704,9 @@ def keygen(
     directory: Annotated[
         str | None,
         typer.Option(
-            "--dir", metavar="DIR", help="The key directory to create. Default: ~/.zray/cluster."
+            "--dir",
+            metavar="DIR",
+            description="The key directory to create. Default: ~/.zray/cluster.",
         ),
     ] = None,
     as_json: Json = False,
@@ -704,36 +736,42 @@ def keygen(
 """,
 )
 def run(
-    program: Annotated[str, typer.Argument(help="The script to run, or the module with -m.")],
+    program: Annotated[
+        str, typer.Argument(description="The script to run, or the module with -m.")
+    ],
     arguments: Annotated[
-        list[str] | None, typer.Argument(help="Arguments for the program.")
+        list[str] | None, typer.Argument(description="Arguments for the program.")
     ] = None,
     module: Annotated[
-        bool, typer.Option("-m", help="Run PROGRAM as a module, like python -m.")
+        bool, typer.Option("-m", description="Run PROGRAM as a module, like python -m.")
     ] = False,
     embedded: Annotated[
         bool,
         typer.Option(
-            "--embedded", help="Give the program its own embedded node, even if a node is running."
+            "--embedded",
+            description="Give the program its own embedded node, even if a node is running.",
         ),
     ] = False,
     as_ray: Annotated[
         bool,
         typer.Option(
             "--as-ray",
-            help="Make `import ray` load zray in the program, its workers and its subprocesses.",
+            description="Make `import ray` load zray in the program, its workers and its"
+            " subprocesses.",
         ),
     ] = False,
     detach: Annotated[
         bool,
         typer.Option(
             "--detach",
-            help="Upload this directory, run the program on a node, and print its job id.",
+            description="Upload this directory, run the program on a node, and print its job id.",
         ),
     ] = False,
     retries: Annotated[
         int,
-        typer.Option(min=0, max=10**6, help="With --detach: restarts after the loss of its node."),
+        typer.Option(
+            ge=0, le=10**6, description="With --detach: restarts after the loss of its node."
+        ),
     ] = 0,
     env: Env = None,
     runtime_env: RuntimeEnv = None,
@@ -777,7 +815,7 @@ def wait(
     job: JobId,
     timeout: Annotated[
         float | None,
-        typer.Option(min=0, metavar="SECONDS", help="Exit with code 124 after this time."),
+        typer.Option(ge=0, metavar="SECONDS", description="Exit with code 124 after this time."),
     ] = None,
     directory: Dir = None,
     address: Address = None,
@@ -830,24 +868,27 @@ def logs(
     directory: Dir = None,
     lines: Annotated[
         int | None,
-        typer.Option(min=0, help="Lines to show from the end. Default: 50, or all of a job."),
+        typer.Option(ge=0, description="Lines to show from the end. Default: 50, or all of a job."),
     ] = None,
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Keep printing new lines until Ctrl-C.")
+        bool, typer.Option("--follow", "-f", description="Keep printing new lines until Ctrl-C.")
     ] = False,
     node: Annotated[
-        bool, typer.Option("--node", help="Show the node's own log instead of the workers' output.")
+        bool,
+        typer.Option(
+            "--node", description="Show the node's own log instead of the workers' output."
+        ),
     ] = False,
     on: Annotated[
         str | None,
         typer.Option(
             "--on",
             metavar="NODE",
-            help="Show the log of another node, given by a prefix of its id.",
+            description="Show the log of another node, given by a prefix of its id.",
         ),
     ] = None,
     job: Annotated[
-        str | None, typer.Option(metavar="ID", help="Show the output of this detached job.")
+        str | None, typer.Option(metavar="ID", description="Show the output of this detached job.")
     ] = None,
     address: Address = None,
     keys: AddressKeys = None,
@@ -885,7 +926,7 @@ def launch(
     kind: Annotated[
         str,
         typer.Argument(
-            help="The platform: ssh, slurm, kubernetes, kubernetes-autoscale or systemd."
+            description="The platform: ssh, slurm, kubernetes, kubernetes-autoscale or systemd."
         ),
     ],
 ) -> None:
@@ -906,7 +947,7 @@ def debug(
     pid: Annotated[
         int | None,
         typer.Argument(
-            help="The worker's pid. Needed only if several workers are at a breakpoint."
+            description="The worker's pid. Needed only if several workers are at a breakpoint."
         ),
     ] = None,
     directory: Dir = None,
@@ -940,7 +981,8 @@ def doctor(
     keys: Keys = None,
     directory: Dir = None,
     clean: Annotated[
-        bool, typer.Option("--clean", help="Remove the files that dead nodes have left behind.")
+        bool,
+        typer.Option("--clean", description="Remove the files that dead nodes have left behind."),
     ] = False,
     as_json: Json = False,
 ) -> None:
@@ -974,14 +1016,14 @@ _Publish = Annotated[
     list[str] | None,
     typer.Option(
         metavar="TOPIC=ENDPOINT",
-        help="Bind a PUB socket that sends this topic's messages. Can be repeated.",
+        description="Bind a PUB socket that sends this topic's messages. Can be repeated.",
     ),
 ]
 _Subscribe = Annotated[
     list[str] | None,
     typer.Option(
         metavar="TOPIC=ENDPOINT",
-        help=(
+        description=(
             "Feed this topic from a PUB socket. With @ENDPOINT, bind and let publishers connect."
             " Can be repeated."
         ),
@@ -991,7 +1033,7 @@ _Push = Annotated[
     list[str] | None,
     typer.Option(
         metavar="TOPIC=ENDPOINT",
-        help=(
+        description=(
             "Send this topic's messages to a PULL socket, with backpressure. With @ENDPOINT, bind"
             " and let PULL sockets connect. Can be repeated."
         ),
@@ -1001,7 +1043,7 @@ _Pull = Annotated[
     list[str] | None,
     typer.Option(
         metavar="TOPIC=ENDPOINT",
-        help=(
+        description=(
             "Feed this topic from a PUSH socket, with backpressure. With @ENDPOINT, bind and let"
             " PUSH sockets connect. Can be repeated."
         ),
@@ -1022,14 +1064,15 @@ def gateway(
         str | None,
         typer.Option(
             metavar="tcp://HOST:PORT",
-            help="Endpoint that clients connect to; ipc://PATH also works.",
+            description="Endpoint that clients connect to; ipc://PATH also works.",
         ),
     ] = None,
     export: Annotated[
         list[str] | None,
         typer.Option(
             metavar="ACTOR[.METHOD]",
-            help="An actor or group, or one of its methods, for clients to call. Can be repeated.",
+            description="An actor or group, or one of its methods, for clients to call. Can be"
+            " repeated.",
         ),
     ] = None,
     publish: _Publish = None,
@@ -1040,7 +1083,7 @@ def gateway(
         list[str] | None,
         typer.Option(
             metavar="MEMBER=ACTOR[.METHOD]",
-            help=(
+            description=(
                 "Restrict a member to these exports, and to bridges named as FLAG:TOPIC, such as"
                 " publish:ticks. Other members may use all of them. Can be repeated."
             ),
@@ -1049,16 +1092,22 @@ def gateway(
     timeout: Annotated[
         float,
         typer.Option(
-            min=0, metavar="SECONDS", help="Cancel a disconnected client's calls after this time."
+            ge=0,
+            metavar="SECONDS",
+            description="Cancel a disconnected client's calls after this time.",
         ),
     ] = 60.0,
     drain: Annotated[
         float,
         typer.Option(
-            min=0, metavar="SECONDS", help="Let accepted calls finish for this long after SIGTERM."
+            ge=0,
+            metavar="SECONDS",
+            description="Let accepted calls finish for this long after SIGTERM.",
         ),
     ] = 10.0,
-    namespace: Annotated[str, typer.Option(help="Namespace of the exported actors.")] = "default",
+    namespace: Annotated[
+        str, typer.Option(description="Namespace of the exported actors.")
+    ] = "default",
     directory: Dir = None,
     address: Address = None,
     keys: AddressKeys = None,
@@ -1097,10 +1146,10 @@ def gateway(
 )
 def bench(
     quick: Annotated[
-        bool, typer.Option("--quick", help="Run for a few seconds instead of a minute.")
+        bool, typer.Option("--quick", description="Run for a few seconds instead of a minute.")
     ] = False,
     num_cpus: Annotated[
-        float | None, typer.Option(help="CPUs of the benchmark's node. Default: all.")
+        float | None, typer.Option(description="CPUs of the benchmark's node. Default: all.")
     ] = None,
     as_json: Json = False,
 ) -> None:

@@ -45,7 +45,7 @@ _PACKAGES = {
     "numpy": (1, 26),
     "pathspec": (1, 0),
     "psutil": (6, 0),
-    "typer": (0, 16),
+    "typer": (0, 37, 1),
     "rich": (13, 9),
     "xxhash": (3, 5),
 }

@@ -18,7 +18,7 @@ from zray.launch.admin_client import AdminClient
 
 app = typer.Typer(
     name="gcs",
-    help=(
+    description=(
         "Show or change the voters that replicate the GCS tables, and back up or recover the"
         " tables."
     ),
@@ -30,7 +30,8 @@ for _command in (backup.backup, backup.recover):
 NodeArgument = Annotated[
     str,
     typer.Argument(
-        metavar="NODE", help="A prefix of the node's id, its address, or self for the local node."
+        metavar="NODE",
+        description="A prefix of the node's id, its address, or self for the local node.",
     ),
 ]
 _ADD_TIMEOUT_S = 20.0

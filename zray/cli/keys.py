@@ -20,25 +20,27 @@ from zray import errors
 app = typer.Typer(
     name="keys",
     no_args_is_help=True,
-    help="List, issue, rotate and revoke the keys of a cluster, without stopping it.",
+    description="List, issue, rotate and revoke the keys of a cluster, without stopping it.",
 )
 
 KeyDir = Annotated[
     str | None,
-    typer.Option("--dir", metavar="DIR", help="The key directory. Default: ~/.zray/cluster."),
+    typer.Option(
+        "--dir", metavar="DIR", description="The key directory. Default: ~/.zray/cluster."
+    ),
 ]
 RoleName = Annotated[
-    str, typer.Option("--role", help="The key's role: node, client, gateway or caller.")
+    str, typer.Option("--role", description="The key's role: node, client, gateway or caller.")
 ]
 Out = Annotated[
     str,
     typer.Option(
         "--out",
         metavar="DIR",
-        help="A new directory for the keys, to be copied to the other machine.",
+        description="A new directory for the keys, to be copied to the other machine.",
     ),
 ]
-Json = Annotated[bool, typer.Option("--json", help="Print only JSON.")]
+Json = Annotated[bool, typer.Option("--json", description="Print only JSON.")]
 
 
 def _load(directory: str | None) -> Any:
@@ -100,12 +102,16 @@ def list_keys(directory: KeyDir = None, as_json: Json = False) -> None:
 """
 )
 def issue(
-    member: Annotated[str, typer.Argument(help="The member's name. Give each machine its own.")],
+    member: Annotated[
+        str, typer.Argument(description="The member's name. Give each machine its own.")
+    ],
     out: Annotated[
         str | None,
         typer.Option(
             metavar="DIR",
-            help=("A new directory for the keys, to be copied to that machine. Default: ./MEMBER."),
+            description=(
+                "A new directory for the keys, to be copied to that machine. Default: ./MEMBER."
+            ),
         ),
     ] = None,
     role: RoleName = "node",
@@ -185,7 +191,7 @@ def activate(role: RoleName = "node", directory: KeyDir = None, as_json: Json = 
 
 @app.command()
 def retire(
-    member: Annotated[str, typer.Argument(help="The member whose older keys are retired.")],
+    member: Annotated[str, typer.Argument(description="The member whose older keys are retired.")],
     directory: KeyDir = None,
     as_json: Json = False,
 ) -> None:
@@ -234,7 +240,7 @@ def _seen_keys() -> dict[str, str]:
 """
 )
 def revoke(
-    who: Annotated[str, typer.Argument(help="A member's name, or a single public key.")],
+    who: Annotated[str, typer.Argument(description="A member's name, or a single public key.")],
     directory: KeyDir = None,
     as_json: Json = False,
 ) -> None:

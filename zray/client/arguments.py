@@ -277,7 +277,7 @@ def _pickle(call: Any) -> blob.Encoded:
         from zray.serialization.inspect import pickling_error
 
         args, kwargs = (call, {}) if type(call) is tuple else call
-        parts = {"args": args, "kwargs": kwargs}
+        parts: dict[str, object] = {"args": args, "kwargs": kwargs}
         raise pickling_error(parts, "an argument", error.__cause__) from error.__cause__
 
 

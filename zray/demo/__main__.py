@@ -116,26 +116,29 @@ def train(plan: Plan, display: Display, curve: list[Generation]) -> bool:
 
 def main(
     seed: Annotated[
-        int, typer.Option(min=0, help="Random seed. The same seed gives the same curve.")
+        int, typer.Option(ge=0, description="Random seed. The same seed gives the same curve.")
     ] = 0,
     workers: Annotated[
         int | None,
         typer.Option(
-            min=1, help="CPUs per node, with one worker process each.", show_default="all"
+            ge=1, description="CPUs per node, with one worker process each.", show_default="all"
         ),
     ] = None,
     nodes: Annotated[
-        int, typer.Option(min=1, help="Nodes to run on, all on this machine; they share its CPUs.")
+        int,
+        typer.Option(
+            ge=1, description="Nodes to run on, all on this machine; they share its CPUs."
+        ),
     ] = 1,
-    episodes: Annotated[int, typer.Option(min=2, help="Rollouts in a generation.")] = 64,
+    episodes: Annotated[int, typer.Option(ge=2, description="Rollouts in a generation.")] = 64,
     target: Annotated[
-        float, typer.Option(min=1, max=500, help="Evaluation mean that counts as solved.")
+        float, typer.Option(ge=1, le=500, description="Evaluation mean that counts as solved.")
     ] = 475.0,
     generations_max: Annotated[
-        int, typer.Option(min=1, help="Give up after this many generations.")
+        int, typer.Option(ge=1, description="Give up after this many generations.")
     ] = 200,
     out: Annotated[
-        Path, typer.Option(file_okay=False, help="Directory for the plot and the CSV file.")
+        Path, typer.Option(file_okay=False, description="Directory for the plot and the CSV file.")
     ] = Path("demo-out"),
 ) -> None:
     """Train on freshly started local nodes, and report the result."""
@@ -213,5 +216,5 @@ def _mean(values: list[float]) -> float:
 
 if __name__ == "__main__":
     app = typer.Typer(add_completion=False, rich_markup_mode=None)
-    app.command(help=HELP, epilog=EXAMPLES)(main)
+    app.command(description=HELP, epilog=EXAMPLES)(main)
     app(prog_name="python -m zray.demo")

@@ -102,8 +102,8 @@ def check_envelope(envelope: Buffer, source: bytes) -> ProcessId:
         source: the required prefix of the source id: a whole process id, or a node's prefix.
     """
     if 0 < len(envelope) - _HEADER_BYTES <= ENVELOPE_BYTES_MAX:
-        destination: ProcessId
-        destination, claimed, _fragment = _HEADER.unpack_from(envelope)
+        header: tuple[ProcessId, ProcessId, int] = _HEADER.unpack_from(envelope)
+        destination, claimed, _fragment = header
         if claimed.startswith(source):
             return destination
     raise RemoteProtocolError("an envelope that is malformed or whose source is not its sender")

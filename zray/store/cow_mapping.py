@@ -97,8 +97,8 @@ class WriteDetector:
         if self._page_map < 0:
             return -1
         usage: Any = getrusage(RUSAGE_SELF)
-        count: int
-        self.faults = count = usage[_MINOR_FAULTS] + usage[_MAJOR_FAULTS]
+        count: int = usage[_MINOR_FAULTS] + usage[_MAJOR_FAULTS]
+        self.faults = count
         return count
 
     def has_written(self, address: int, nbytes: int) -> bool:

@@ -279,13 +279,15 @@ class InteractionLog:
         return self._timers.is_in_actor()
 
     def set_timer(self, payload: Any, delay_s: float, period_s: float | None) -> Ref:
-        ref: Ref
         if not self.is_recording():
             ref, _result = self._timers.add(payload, delay_s, period_s)
             return ref
         is_repeated = self._pins.is_replaying and self._earlier[TIMER_LABEL]
         earlier = self._earlier[TIMER_LABEL].popleft() if is_repeated else None
-        ref, result = self._inside(lambda: self._timers.add(payload, delay_s, period_s, earlier))
+        added: tuple[Ref, Any] = self._inside(
+            lambda: self._timers.add(payload, delay_s, period_s, earlier)
+        )
+        ref, result = added
         self._pins.created.append(weakref.ref(ref))
         self._record(TIMER_LABEL, result)
         return ref
