@@ -4,10 +4,10 @@
 
 export CI="${CI:-true}"
 
-# CI runs the suite on the oldest version, and on the newest one for which PyTorch 2.13 has a build.
-suite_pythons=(3.11 3.14)
+# CI runs the suite on the oldest and on the newest version.
+suite_pythons=(3.11 3.15)
 # These platforms run the tests with the marker `introspection` in addition to the smoke suite.
-introspection_pythons=(3.15)
+introspection_pythons=(3.14)
 
 # The tests of separate hosts need `ip` and `nft`, those of other languages need a C compiler and
 # Node.js, and those of the dashboard need Chromium. Without them a test is skipped, or fails under
@@ -42,9 +42,8 @@ add() {
 # The tests of tensors need PyTorch, which the fast tier does not install: it is a large download.
 ensure_libraries() {
   ensure_environment dev test
-  # PyTorch 2.15 is the first release with a build for Python 3.15.
-  add "torch==2.13.0; python_version < '3.15'" "torch==2.15.0; python_version >= '3.15'"
-  # unidist has no wheel for 3.14, and its build imports Cython without declaring it.
+  add torch==2.16.0
+  # unidist has no wheel for 3.15, and its build imports Cython without declaring it.
   add cython==3.3.2
   add --no-deps --no-build-isolation -r tests/libraries/requirements.txt
   add stable-baselines3==2.9.2 transformers==5.27.1

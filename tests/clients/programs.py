@@ -114,7 +114,7 @@ CLIENTS = {
         "Node.js",
         "client.mjs",
         "connect();\nconsole",
-        "install Node.js 18 or newer with npm, and run npm ci --prefix tests/clients",
+        "install Node.js 26 or newer with npm, and run npm ci --prefix tests/clients",
     ),
     "Python": _client("Python", "client.py", "gateway = connected()\nprint", "pip install numpy"),
 }

@@ -1,7 +1,8 @@
 """Selects the stored fixture whose bytecode this Python can load.
 
-A release writes its fixtures on both versions of Python on which CI runs the suite. The file of
-Python 3.11 has the plain name. That of another version is in a subdirectory such as python3.14.
+The file of Python 3.11 has the plain name. That of another version is in a subdirectory such as
+python3.14. No earlier release supports 3.15, so a test of stored bytecode needs the marker
+`introspection`, with which CI always runs it on 3.11 too.
 """
 
 import sys

@@ -71,6 +71,7 @@ def test_an_unknown_actor_name_is_reported(node):
 
 
 @pytest.mark.mandatory
+@pytest.mark.introspection
 @with_code_of_0_1
 def test_a_journal_of_this_format_can_be_replayed_by_later_releases():
     found = replay(Path(__file__).with_name("format_1.journal"))

@@ -58,6 +58,7 @@ def test_each_walker_continues_its_gaussian_numbers(place, kind):
 
 
 @pytest.mark.mandatory
+@pytest.mark.introspection
 @pytest.mark.parametrize(("kind", "drawn"), [("keys", range(6)), ("shared", [0, 2, 4, 5, 6, 7])])
 def test_the_stored_fixture_goes_on_or_names_its_python(place, kind, drawn):
     place.unpack(Path(__file__).with_name("stored_generators.tar.xz"))

@@ -202,6 +202,7 @@ def test_an_edited_program_finishes_the_methods_of_its_last_run(place):
 
 
 @pytest.mark.mandatory
+@pytest.mark.introspection
 def test_the_stored_fixture_goes_on_or_names_its_python(place):
     place.unpack(Path(__file__).with_name("stored_steps.tar.xz"))
     if PYTHON == FIRST_PYTHON:
@@ -211,6 +212,7 @@ def test_the_stored_fixture_goes_on_or_names_its_python(place):
 
 
 @pytest.mark.mandatory
+@pytest.mark.introspection
 @pytest.mark.parametrize("format", ["1", "2"])
 def test_the_steps_of_objects_match_in_each_stored_format(place, format):
     """Release 0.5 has written format 1, whose outcomes are copies."""
@@ -222,6 +224,7 @@ def test_the_steps_of_objects_match_in_each_stored_format(place, format):
 
 
 @pytest.mark.mandatory
+@pytest.mark.introspection
 def test_stored_generators_repeat_their_items_and_an_interrupted_one_runs_again(place):
     place.unpack(Path(__file__).with_name("stored_tokens.tar.xz"))
     if PYTHON == FIRST_PYTHON:

@@ -16,7 +16,7 @@ from tests.waiting import wait_until
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 
-pytestmark = pytest.mark.mandatory
+pytestmark = [pytest.mark.mandatory, pytest.mark.introspection]
 
 
 @pytest.fixture

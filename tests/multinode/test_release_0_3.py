@@ -13,7 +13,7 @@ from tests.multinode.release_0_3_program import KEYS
 from tests.multinode.test_release_0_2 import HEAD, HERE, extract
 from tests.multinode.test_voters import start
 
-pytestmark = pytest.mark.mandatory
+pytestmark = [pytest.mark.mandatory, pytest.mark.introspection]
 
 PROGRAM = (HERE / "release_0_3_program.py").read_text()
 HEARD = [["kept", 1], ["kept", 2]]

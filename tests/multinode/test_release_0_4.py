@@ -20,7 +20,7 @@ from tests.multinode.test_voters import start
 from tests.waiting import wait_until
 from zray.util import state
 
-pytestmark = pytest.mark.mandatory
+pytestmark = [pytest.mark.mandatory, pytest.mark.introspection]
 each_release = pytest.mark.parametrize("release", ["0_4", "0_5"])
 
 PROGRAM = (HERE / "release_0_4_program.py").read_text()

@@ -14,7 +14,7 @@ from tests.multinode.test_release_0_2 import HEAD, HERE, extract
 from tests.multinode.test_release_0_4 import set_current_boot_id
 from tests.multinode.test_voters import start
 
-pytestmark = pytest.mark.mandatory
+pytestmark = [pytest.mark.mandatory, pytest.mark.introspection]
 
 PROGRAM = (HERE / "release_0_5_program.py").read_text()
 LOCAL = {"ZRAY_ADDRESS": "local"}

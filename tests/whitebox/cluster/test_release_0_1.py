@@ -21,7 +21,7 @@ from zray.protocol import arguments, outcome
 from zray.protocol.arguments import UNKNOWN_ITEM, unpack_record
 from zray.serialization import blob
 
-pytestmark = pytest.mark.mandatory
+pytestmark = [pytest.mark.mandatory, pytest.mark.introspection]
 
 HERE = Path(__file__).parent
 FIXTURE = msgpack.unpackb(
