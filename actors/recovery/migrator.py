@@ -68,8 +68,14 @@ class Migrator:
     def check_code(self, cls: type, error: ErrorFactory) -> None:
         """Check the modules that will replay calls. The journal has only hashes of them."""
         if changed := changed_class(cls, self._origin.fingerprints):
-            reason = f"the code of {changed} has changed, and zray 0.2 has not stored the old code"
-            advice = "Nothing is lost. Run the old code once, which replays the logged calls"
+            reason = (
+                f"the code of {changed} has changed, or the version of a library that it uses,"
+                " and zray 0.2 has not stored the old code"
+            )
+            advice = (
+                "Nothing is lost. Run the old code once with the old libraries, which replays the"
+                " logged calls"
+            )
             raise error(f"can't be recovered: {reason}. {advice}", reason)
         if names := ", ".join(sorted(imported.known)):
             print(

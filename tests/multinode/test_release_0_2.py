@@ -73,6 +73,16 @@ def test_the_directory_of_a_head_and_a_durable_directory_open(place, release, ki
     check_tables(place)
 
 
+def test_a_replay_with_another_version_of_a_library_names_that_cause_and_loses_nothing(place):
+    extract(place, "killed", "durable")
+    place.program("import numpy\nnumpy.__version__ = '99.0'", "sitecustomize.py", "newer")
+    local = {"ZRAY_ADDRESS": "local"}
+    newer = local | {"PYTHONPATH": str(place.folder / "newer")}
+    refused = place.launch(PROGRAM, "read_directory", env=newer).communicate(timeout=90)[1]
+    assert "or the version of a library that it uses" in refused
+    assert json.loads(place.drive(PROGRAM, "read_directory", env=local))["actors"] == [LEDGER] * 2
+
+
 def test_a_shard_without_its_database_is_reported_and_gets_a_new_one(place):
     extract(place, "closed", "durable")
     (database,) = place.folder.glob("durable/keyed_1.*.keys")
