@@ -42,6 +42,7 @@ from tests.sim import channels, direct_links, journaled, kernel
 from tests.sim.gcs import SimProber
 from tests.sim.kernel import Kernel, Variable
 from tests.sim.memory import SimAvailableMemory, SimSpillThread
+from zray.actor import ActorClass
 from zray.actors import current_task
 from zray.actors.keyed.database import StateDatabase
 from zray.actors.recovery import components, rng_state
@@ -63,6 +64,7 @@ from zray.net.rpc_stream import RpcStream
 from zray.net.tcp_probe import Prober
 from zray.net.wakeup_fd import WakeupFd
 from zray.protocol import version
+from zray.remote_function import RemoteFunction
 from zray.serialization import bindings, class_cache, closures, module_sources, sources, stored_code
 from zray.serialization import sys_path as recorded_path
 from zray.store.available_memory import AvailableMemory
@@ -424,6 +426,17 @@ def _clear_caches(modules: list[ModuleType]) -> None:
                 value.cache_clear()
 
 
+def _with_cleanup(options: Callable[..., Any], undo: contextlib.ExitStack) -> Callable[..., Any]:
+    """Wrap options(), whose cached variants would keep this run alive and slow each collection."""
+
+    @wraps(options)
+    def cleaned(self: Any, /, **given: Any) -> Any:
+        undo.callback(self._variants.clear)
+        return options(self, **given)
+
+    return cleaned
+
+
 def _places_of(module: ModuleType, name: str, places: dict[int, list[Place]]) -> list[Place]:
     """Return the place of a module's variable, and those of the modules that import it."""
     value = vars(module)[name]
@@ -493,6 +506,8 @@ def system(world: World) -> Iterator[Kernel]:
         replace_attribute(rng_state, "modules", {})  # Another test may have imported numpy.random.
         replace_attribute(journal_store, "_EXIT_WAIT_S", -1.0)  # A node cannot sleep here.
         replace_attribute(components, "Journal", journaled.open_journal)
+        for owner in (ActorClass, RemoteFunction):
+            replace_attribute(owner, "options", _with_cleanup(owner.options, undo))
         for owner, name, point in (
             (Journal, "append", _record_point),
             (Journal, "start_at", lambda *_all: "cut"),
