@@ -264,6 +264,8 @@ class RemoteFunction(CalledWithOptions):
         """The variant for a map() over several iterables, which takes one tuple per task."""
         self._variants: dict[Any, RemoteFunction] = {}
         """Cached results of options(), which programs call in loops."""
+        self._strategy_key: Any = None
+        """The value that a cached variant's strategy object had, which the program may change."""
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", self._name)
         self.__qualname__ = getattr(function, "__qualname__", self._name)
@@ -281,8 +283,7 @@ class RemoteFunction(CalledWithOptions):
     def options(self, **options: Any) -> RemoteFunction:
         """Return a copy of this function with other options (see docs/reference/options.md)."""
         key = key_of(options)
-        variant = None if key is None else self._variants.get(key)
-        if variant is not None:
+        if (variant := self._cached(key)) is not None:
             return variant
         if "name" in options:
             self._code.name_count += 1
@@ -292,6 +293,14 @@ class RemoteFunction(CalledWithOptions):
             ):
                 return named
         return self._variant(key, self._options.merged(options))
+
+    def _cached(self, key: Any) -> RemoteFunction | None:
+        """Return the variant of these options, unless its strategy has changed since."""
+        variant = self._variants.get(key)
+        if variant is None or variant._strategy_key is None:
+            return variant
+        current = _key_of_parts(variant._options.scheduling_strategy)
+        return variant if current == variant._strategy_key else None
 
     def _variant(
         self, key: Any, options: TaskOptions, *, has_names: bool = False
@@ -305,6 +314,8 @@ class RemoteFunction(CalledWithOptions):
                 knobs.reached("_VARIANTS_MAX")
                 self._variants.clear()
             self._variants[key] = variant
+            if not isinstance(options.scheduling_strategy, str):
+                variant._strategy_key = _key_of_parts(options.scheduling_strategy)
         return variant
 
     def _named_variant(self, options: dict[str, Any]) -> RemoteFunction | None:
@@ -317,7 +328,7 @@ class RemoteFunction(CalledWithOptions):
         )
         if key is None or not is_plain_name:
             return None
-        unnamed = self._variants.get(("unnamed", key))
+        unnamed = self._cached(("unnamed", key))
         if unnamed is None:
             unnamed = self._variant(("unnamed", key), self._options.merged(others), has_names=True)
         # Automatic resource sizing and speculative execution keep their statistics by name.

@@ -5,6 +5,7 @@ After each test, all resources must be free again.
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -157,6 +158,33 @@ def test_actors_run_in_their_bundles(three_nodes: Cluster):
     # Other work in the group can now use the bundles.
     there = here.options(scheduling_strategy=placed(group, 2))
     assert zray.get(there.remote(), timeout=WAIT_S) == nodes_of(group)[2]
+    remove_placement_group(group)
+
+
+def test_a_strategy_that_is_changed_and_used_again_counts_with_its_new_value(three_nodes: Cluster):
+    group = placement_group([{"CPU": 1}] * 3, strategy="STRICT_SPREAD")
+    strategy, actors, tasks = placed(group, 0), [], []
+    for index in range(3):
+        strategy.placement_group_bundle_index = index
+        actors.append(Resident.options(num_cpus=0, scheduling_strategy=strategy).remote())
+        tasks.append(here.options(scheduling_strategy=strategy).remote())
+    assert zray.get([actor.node.remote() for actor in actors], timeout=WAIT_S) == nodes_of(group)
+    assert zray.get(tasks, timeout=WAIT_S) == nodes_of(group)
+    remove_placement_group(group)
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_a_changed_strategy_does_not_replace_another_with_its_old_value(three_nodes, is_named):
+    def variant(strategy):
+        name = {"name": f"task-{next(numbers)}"} if is_named else {}
+        return here.options(scheduling_strategy=strategy, **name)
+
+    group, numbers = placement_group([{"CPU": 1}] * 3, strategy="STRICT_SPREAD"), itertools.count()
+    changed = placed(group, 0)
+    for _ in range(40):  # Beyond 32 names, the tasks share one variant.
+        variant(changed)
+    changed.placement_group_bundle_index = 1
+    assert zray.get(variant(placed(group, 0)).remote(), timeout=WAIT_S) == nodes_of(group)[0]
     remove_placement_group(group)
 
 

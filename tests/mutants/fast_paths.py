@@ -7,6 +7,7 @@ from tests.mutants.fault import Fault
 _MAILBOX = "tests/property/test_mailbox_machine.py"
 _VALUES = "tests/actors/test_values.py"
 _NAMES = "tests/cluster/test_task_names.py::"
+_GROUPS = "tests/multinode/test_placement_groups.py::"
 
 
 SHORT_WAYS = (
@@ -80,5 +81,19 @@ SHORT_WAYS = (
         "        if not self.task_class.has_names:\n",
         "        if True:\n",
         _NAMES + "test_waiting_tasks_are_listed_explained_and_cancelled_by_name",
+    ),
+    Fault(
+        "fast path: an actor class caches a variant by its strategy's identity",
+        "zray/actor/__init__.py",
+        "if not isinstance(variant._options.scheduling_strategy, str):",
+        "if False:",
+        _GROUPS + "test_a_strategy_that_is_changed_and_used_again_counts_with_its_new_value",
+    ),
+    Fault(
+        "fast path: a function's cached variant outlasts a change of its strategy",
+        "zray/remote_function.py",
+        "variant if current == variant._strategy_key else None",
+        "variant",
+        _GROUPS + "test_a_changed_strategy_does_not_replace_another_with_its_old_value",
     ),
 )

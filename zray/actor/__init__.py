@@ -238,6 +238,8 @@ class ActorClass(CalledWithOptions):
             return ActorClass(self._cls, self._options.merged(options), self._facts)
         if variant is None:
             variant = ActorClass(self._cls, self._options.merged(options), self._facts)
+            if not isinstance(variant._options.scheduling_strategy, str):
+                return variant  # The object hashes by identity, and the program may change it.
             if len(self._variants) < _VARIANTS_MAX:
                 self._variants[key] = variant
             else:
