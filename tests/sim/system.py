@@ -30,7 +30,7 @@ import uuid
 from collections.abc import Callable, Iterator, MutableMapping
 from functools import cache, partial, wraps
 from types import ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import greenlet
@@ -94,9 +94,22 @@ def _nothing(*_arguments: object, **_options: object) -> None:
     return
 
 
+class _ChangedModule(ModuleType):
+    """A copy of a module. A function that is pickled by value must not get the real one back."""
+
+    latest: ClassVar[dict[str, ModuleType]] = {}
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _latest_copy, (self.__name__,)
+
+
+def _latest_copy(name: str) -> ModuleType:
+    return _ChangedModule.latest[name]
+
+
 def _changed(module: ModuleType, **replacements: Any) -> ModuleType:
     """Return a copy of a module with other values for some names."""
-    copy = ModuleType(module.__name__)
+    copy = _ChangedModule.latest[module.__name__] = _ChangedModule(module.__name__)
     vars(copy).update(vars(module), **replacements)
     return copy
 
