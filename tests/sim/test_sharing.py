@@ -480,8 +480,10 @@ def keep_in_flight(window, resource, asker):
 @pytest.mark.parametrize("asker", ASKERS)
 @scenario
 def test_actors_do_not_starve_behind_later_tasks(cluster, asker, place, resource, window):
+    # After its epochs, a bundle of two units must become overdue before it reserves them.
+    passed_max = 150 if asker == "group" else 100
     with cluster.driver(driver_of_one_worker_node(cluster, place)):
-        assert keep_in_flight(window, resource, asker) <= 100
+        assert keep_in_flight(window, resource, asker) <= passed_max
 
 
 @pytest.mark.parametrize("asker", sweep(ASKERS, in_ci=2))
