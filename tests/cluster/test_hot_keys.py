@@ -100,7 +100,8 @@ def test_a_crash_repeats_no_call_of_a_backlog_and_loses_none(tenants, tmp_path):
 
 
 def test_an_upgrade_does_not_overtake_a_backlog(tenants):
-    tenants["hot"].work.remote(0.3)
+    for _ in range(100):  # The questions that precede the upgrade pass between these calls.
+        tenants["hot"].work.remote(0.02)
     backlog = [tenants["hot"].release.remote() for _ in range(200)]
     zray.upgrade(tenants, NewTenant)
     assert get(backlog) == ["old"] * 200

@@ -46,7 +46,7 @@ OVERLOAD = (
         "actors/methods/load_shedding.py",
         "(len(timely) - 1) // 2]",
         "-1]",
-        _SHEDDING + "test_a_burst_of_quick_calls_behind_outliers_loses_nothing",
+        _SHEDDING + "test_the_estimate_is_the_median_of_the_recent_durations",
     ),
     Fault(
         "overload: a call that must finish is shed",

@@ -99,8 +99,8 @@ STEPS = (
     Fault(
         "steps: each outcome needs a search of the state",
         "actors/recovery/step_parts.py",
-        "counts[-1].__lt__",
-        "counts[-1].__le__",
+        "known = inner.copy()",
+        "known = inner - inner",
         "tests/cluster/test_step_outcomes.py -k no_search",
     ),
     Fault(

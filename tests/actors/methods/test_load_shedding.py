@@ -2,6 +2,7 @@
 
 import heapq
 import random
+import statistics
 from collections import Counter
 from math import inf
 from types import SimpleNamespace
@@ -11,7 +12,7 @@ import pytest
 
 from zray.actors.actor_call import ActorCall
 from zray.actors.methods.batches import members_of
-from zray.actors.methods.load_shedding import Request, Shedder
+from zray.actors.methods.load_shedding import Durations, Request, Shedder
 from zray.actors.methods.mailbox import Callers, Mailbox, Reason, Skip
 
 NODE, CALLER = b"node", b"caller--"
@@ -157,6 +158,13 @@ def test_a_burst_of_quick_calls_behind_outliers_loses_nothing(history, outliers,
     jobs += [Job(1.0 + at, 0.45) for at in range(outliers - 1)] + [Job(outliers, 0.6)]
     jobs += [Job(outliers + 0.2, 0.001)] * burst
     assert simulate(jobs)["timely"] == fifo(jobs) >= history + min(burst, 99)
+
+
+def test_the_estimate_is_the_median_of_the_recent_durations():
+    durations, timely = Durations(), [0.45, 0.001, 0.003, 0.4, 0.002] * 3
+    for each in timely:
+        durations.record("work", each)
+    assert durations.estimate_s("work", TIMEOUT_S, is_minimum=False) == statistics.median(timely)
 
 
 @pytest.mark.parametrize("kind", ["serial", "batches"])
