@@ -10,6 +10,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable
+from functools import cache
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -20,6 +21,8 @@ from zray.actors.keyed import database
 from zray.journal.journal import Journal
 
 _SOURCE = os.path.dirname(zray.__file__) + os.sep
+_TOOL_ID = 4
+"""An id of sys.monitoring that Python has assigned to no kind of tool."""
 
 
 class Work(NamedTuple):
@@ -33,6 +36,7 @@ class WorkMeter:
     """Measures one piece of a scenario at a time. Create it before the scenario starts."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        _instrument_all_code()
         self._written_bytes = 0
         self._count(monkeypatch, Journal, "append", lambda _self, _kind, data: len(data))
         self._count(monkeypatch, Journal, "append_parts", lambda _self, _kind, x: sum(map(len, x)))
@@ -78,6 +82,21 @@ class WorkMeter:
         for code, (count,) in counts.items():
             lines[f"{code.co_filename.removeprefix(_SOURCE)}: {code.co_qualname}"] += count
         return Work(lines, self._written_bytes - before)
+
+
+@cache
+def _instrument_all_code() -> None:
+    """Avoid a crash of Python 3.15 at an exception in a greenlet that predates sys.settrace().
+
+    The crash needs a frame whose code has never been instrumented. Each function disables this
+    event at its first call, so the later calls cost nothing.
+    """
+    if sys.version_info >= (3, 15):
+        monitoring = sys.monitoring
+        monitoring.use_tool_id(_TOOL_ID, "work meter")
+        start = monitoring.events.PY_START
+        monitoring.register_callback(_TOOL_ID, start, lambda _code, _offset: monitoring.DISABLE)
+        monitoring.set_events(_TOOL_ID, start)
 
 
 def _size_of(rows: dict[bytes, bytes | None]) -> int:
