@@ -237,6 +237,9 @@ class Gate:
     def __init__(self, _key=None):
         pass
 
+    def take(self, _ballast):
+        pass
+
     def wait_for(self, path):
         while not path.exists():
             time.sleep(STEP_S)
@@ -265,7 +268,11 @@ def test_a_cancelled_call_ends_although_a_link_has_lost_its_reply(fleet, tmp_pat
     zray.get([each.wait_for.remote(tmp_path) for each in gates])
     running = [each.wait_for.remote(tmp_path / "open") for each in gates]
     queued = [each.wait_for.remote(tmp_path) for each in gates]
-    wait_until(lambda: all("in the queue" in str(state.why(each)) for each in queued), 20)
+    # The caller resends its calls, and then its cancellations. One of those would answer a
+    # duplicate that the shard has not yet seen, so these calls keep the two apart.
+    between = [gates[1].take.remote(bytes(20_000)) for _ in range(300)]
+    waiting = [*queued, between[-1]]
+    wait_until(lambda: all("in the queue" in str(state.why(each)) for each in waiting), 20)
     far.machine.drop_towards(near.machine)
     for each in queued:
         zray.cancel(each)
@@ -276,7 +283,7 @@ def test_a_cancelled_call_ends_although_a_link_has_lost_its_reply(fleet, tmp_pat
     if is_still_queued:  # Another key answers after the shard has seen the resent calls.
         zray.get(zray.get_actor("keys")["b"].wait_for.remote(tmp_path), timeout=60)
         (tmp_path / "open").touch()
-    zray.get(running, timeout=60)
+    zray.get(running + between, timeout=60)
     for each in reversed(queued):
         with pytest.raises(TaskCancelledError):
             zray.get(each, timeout=20)
