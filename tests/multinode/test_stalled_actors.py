@@ -80,8 +80,8 @@ class Async(Plain):
         await self.stuck_here(gate)
 
     async def stuck_here(self, gate):
-        while not gate.exists():
-            await asyncio.sleep(0.01)
+        # A coroutine that polls could resume while its stack is read, which cuts the stack short.
+        await asyncio.to_thread(stuck_here, gate)
 
 
 def named(name, cls=Plain, **options):
