@@ -218,7 +218,7 @@ def test_all_continues_with_the_results_of_each_version(project):
     project.add_python("3.99")
     project.add("one", ON_VERSIONS)
     project.add("other", "def test_it(): count('waits') > 1 or time.sleep(500)")
-    arguments, stored = ("all", "--introspection-on", "3.99"), project.root / progress.PATH
+    arguments, stored = ("all", "--introspection-on", "3.99"), project.root / progress.PATHS["all"]
     process = project.start(*arguments)
     names = ('::test_frames"', '::test_frames --python 3.99"')
     wait_until(lambda: stored.exists() and all(each in stored.read_text() for each in names), END_S)
@@ -279,7 +279,7 @@ def test_all_cleans_up_on_sigint_and_continues_the_run_of_the_same_files(project
                 count("cleaned")
     """
     project.add("other", tests)
-    process, stored = project.start("all"), project.root / progress.PATH
+    process, stored = project.start("all"), project.root / progress.PATHS["all"]
     # A failure is stored at once, but a pass only after its part has ended.
     passed = "one/test_it.py::test_it"
     wait_until(lambda: stored.exists() and passed in stored.read_text(), END_S)
@@ -296,6 +296,20 @@ def test_all_cleans_up_on_sigint_and_continues_the_run_of_the_same_files(project
     assert not stored.exists()
 
 
+def test_long_continues_its_own_results_after_a_run_of_all(project):
+    project.add("one", "@pytest.mark.sweep\ndef test_it(): count('swept')")
+    project.add("other", "@pytest.mark.long\ndef test_it(): count('waits') > 1 or time.sleep(500)")
+    process, stored = project.start("long"), project.root / progress.PATHS["long"]
+    wait_until(lambda: stored.exists() and "one/test_it.py" in stored.read_text(), END_S)
+    wait_until(lambda: project.runs()["waits"], END_S)
+    process.send_signal(signal.SIGINT)
+    assert "The same command continues it" in ended(process, 2)
+    project.run("all", status=0)
+    assert project.runs()["swept"] == 2
+    assert project.run("long", status=0).endswith("\n2 passed, 0 failed, 0 skipped\n")
+    assert (project.runs()["swept"], project.runs()["waits"]) == (2, 2)
+
+
 def test_a_killed_run_of_all_stops_its_parts_and_keeps_the_failure_of_an_unfinished_test(project):
     tests = """
         @pytest.fixture
@@ -310,7 +324,7 @@ def test_a_killed_run_of_all_stops_its_parts_and_keeps_the_failure_of_an_unfinis
         def test_fails(slow_teardown): flake("a")
     """
     project.add("one", tests)
-    process, stored = project.start("all"), project.root / progress.PATH
+    process, stored = project.start("all"), project.root / progress.PATHS["all"]
     wait_until(lambda: stored.exists() and "test_fails" in stored.read_text(), END_S)
     wait_until(lambda: project.runs()["waits"], END_S)
     process.kill()

@@ -18,7 +18,7 @@ from pathlib import Path
 from scripts.lib.platforms import PLATFORMS
 from scripts.lib.runner import checkout, plan, report
 from scripts.lib.runner.process import OWN_PYTHON, PartProcess, RunnerError, collect, has_namespaces
-from scripts.lib.runner.progress import Progress
+from scripts.lib.runner.progress import PATHS, Progress
 from scripts.lib.runner.schedule import CANNOT_START, INTERRUPTED, Schedule, certain
 
 _CI_MINUTES = 30
@@ -116,7 +116,7 @@ def execute(schedule: Schedule, folder: Path, progress: Progress | None) -> Iter
 
 def run(given: argparse.Namespace, folder: Path) -> int:
     told_at = began = time.monotonic() - given.spent_s
-    progress = Progress(checkout.checksum()) if given.tier == "all" else None
+    progress = Progress(PATHS[given.tier], checkout.checksum()) if given.tier in PATHS else None
     parts = parts_of(given, folder)
     if given.tier == "ci":
         schedule = Schedule(parts, deadline=began + 60 * given.minutes, flakes_max=_FLAKES_MAX)
@@ -160,7 +160,7 @@ def print_part(process: PartProcess) -> None:
 
 def print_end(tier: str, parts: Sequence[plan.Part], schedule: Schedule, seconds: float) -> None:
     if schedule.is_interrupted:
-        advice = " The same command continues it." if tier == "all" else ""
+        advice = " The same command continues it." if tier in PATHS else ""
         print(f"The run was interrupted after {report.clock(seconds)}.{advice}")
     else:
         print(f"The run took {report.clock(seconds)}.")

@@ -1,4 +1,4 @@
-"""Stores the results of `scripts/test --all`, so that the same command continues after a stop.
+"""Stores the results of `--all` and `--long`, so that the same command continues after a stop.
 
 Failures are stored too, or an interruption would be a retry.
 """
@@ -13,30 +13,32 @@ from scripts.lib.runner.plan import Case, Part
 from scripts.lib.runner.process import OWN_PYTHON, RunnerError
 from scripts.lib.runner.schedule import Result
 
-PATH = Path(f"build/test-progress-{OWN_PYTHON}.json")
-"""Each version has its own file, so that a run on another one does not discard these results."""
+PATHS = {tier: Path(f"build/test-progress-{tier}-{OWN_PYTHON}.json") for tier in ("all", "long")}
+"""Each tier and version has its own file, so that no other run discards these results."""
 
 
 class Progress:
     """The stored results of the tree that has this checksum."""
 
-    def __init__(self, checksum: str) -> None:
+    def __init__(self, path: Path, checksum: str) -> None:
+        self._path = path
         self._checksum = checksum
         self._saved_count = 0
 
     def load(self, parts: Iterable[Part]) -> dict[Case, Result]:
         """Return the results of an interrupted run, and say whether this run continues it."""
         try:
-            stored = json.loads(PATH.read_text())
+            stored = json.loads(self._path.read_text())
         except FileNotFoundError:
             return {}
         except ValueError as error:
-            raise RunnerError(f"{PATH} is damaged ({error}): delete it to start again") from None
+            message = f"{self._path} is damaged ({error}): delete it to start again"
+            raise RunnerError(message) from None
         if stored["checksum"] != self._checksum:
             print("The files have changed since the interrupted run, so this run starts again.")
             return {}
         known = stored["results"]
-        print(f"This run continues after {len(known)} tests. Delete {PATH} to start again.")
+        print(f"This run continues after {len(known)} tests. Delete {self._path} to start again.")
         cases = (case for part in parts for case in part.cases)
         return {case: Result(**known[str(case)]) for case in cases if str(case) in known}
 
@@ -46,10 +48,10 @@ class Progress:
             return
         self._saved_count = count
         rows = {str(case): result._asdict() for each in results for case, result in each.items()}
-        PATH.parent.mkdir(exist_ok=True)
-        written = PATH.with_suffix(".new")
+        self._path.parent.mkdir(exist_ok=True)
+        written = self._path.with_suffix(".new")
         written.write_text(json.dumps({"checksum": self._checksum, "results": rows}))
-        written.replace(PATH)
+        written.replace(self._path)
 
     def remove(self) -> None:
-        PATH.unlink(missing_ok=True)
+        self._path.unlink(missing_ok=True)
