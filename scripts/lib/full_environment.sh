@@ -46,7 +46,8 @@ ensure_libraries() {
   # unidist has no wheel for 3.15, and its build imports Cython without declaring it.
   add cython==3.3.2
   add --no-deps --no-build-isolation -r tests/libraries/requirements.txt
-  add stable-baselines3==2.9.2 transformers==5.27.1
+  # 1.9.1 is the last release of scikit-learn for Python 3.11.
+  add stable-baselines3==2.9.2 transformers==5.27.1 "scikit-learn>=1.9.1,<=1.10.0"
   # Compile the modules that the tests use, before any test's time limit runs.
   "$python" -c "import stable_baselines3, torch._dynamo, transformers.models.gpt2.modeling_gpt2"
 }
