@@ -96,7 +96,6 @@ INTROSPECTION = {
     "zray/client/rpc.py": _INTERRUPTS,
     "zray/client/sender.py": _INTERRUPTS,
     "zray/client/wait.py": _INTERRUPTS,
-    "zray/compat/fingerprint.py": ["zray/compat/test_fingerprint.py"],
     "zray/embedding/embedded.py": ["zray/embedding/test_embedded.py"],
     "zray/embedding/serving.py": ["cluster/test_served.py"],
     "zray/groups/fan_out.py": _INTERRUPTS,

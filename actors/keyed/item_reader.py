@@ -11,6 +11,7 @@ from zray import errors
 from zray.client.cluster_version import missing_for
 from zray.protocol import knobs
 from zray.serialization.content_hash import ContentHasher
+from zray.serialization.foreign_code import ForeignCodeError
 from zray.stored_collections import Cell, StoredCollection, StoredDict, loading
 
 from .database import ITEM, slot_of
@@ -51,6 +52,9 @@ class ItemReader:
         token = loading.set(self)
         try:
             return self.store.codec.decode(state)
+        except ForeignCodeError as error:
+            text = f"the stored state of {self.label} can't be loaded: {error}"
+            raise errors.SerializationError(text) from None
         finally:
             loading.reset(token)
 
@@ -84,7 +88,8 @@ class ItemReader:
         try:
             return self.store.codec.load_item(data)
         except Exception as error:  # A KeyError or an IndexError would pass for a missing item.
-            text = f"an item of a stored collection of {self.label} can't be loaded: {error!r}"
+            reason = error if isinstance(error, ForeignCodeError) else repr(error)
+            text = f"an item of a stored collection of {self.label} can't be loaded: {reason}"
             raise errors.SerializationError(text) from error
 
     def changed_items(self, collection: StoredCollection, /) -> dict[Cell, int]:

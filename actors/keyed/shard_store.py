@@ -8,7 +8,7 @@ same rows is on the disk. A checkpoint of cluster version 5 has all recent rows 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from threading import RLock, get_ident
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -17,10 +17,12 @@ from zray.journal.checkpoints import ShardRecord
 from zray.journal.journal import DATABASE_SUFFIX, Journal
 from zray.journal.journal_reader import ROWS
 from zray.protocol import knobs
+from zray.protocol.code_ids import code_hash
 from zray.protocol.packing import packb, unpackb
 from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
 from zray.serialization.routing_keys import unpack_key
+from zray.serialization.source_records import sources_in
 
 from ..recovery.ledger import Ledger
 from ..recovery.state_store import StateStore
@@ -38,6 +40,10 @@ if TYPE_CHECKING:
 _CHECKED_MAX = knobs.raises(1000)
 """The number of keys of a shard whose states an upgrade tries to load before it commits. If the new
 code cannot load the state of another key, the calls to that key raise the error."""
+_TEXTS_MARK = b"\0texts1"
+"""This CODE record says that the shard's rows have the texts of their code. The digit is the format.
+Release 0.6 ignores it, and drops it from the journal."""
+_TEXTS_MARK_ID = code_hash(_TEXTS_MARK)
 
 
 class RunningShard(Protocol):
@@ -93,6 +99,7 @@ class ShardStore(StateStore):
         self.executor: RunningShard | None = None
         self._stored_code = dict(self.scan(CODE))
         stored_code.provide(self._stored_code)
+        stored_code.add(_TEXTS_MARK_ID, _TEXTS_MARK)
         if self.anchor.key_count is None:
             self.anchor.key_count = sum(1 for _key in self.stored_keys())
         self._add_code()  # The next checkpoint drops the code of an earlier run.
@@ -144,10 +151,21 @@ class ShardStore(StateStore):
             database.compact(named)
 
     def _add_code(self) -> None:
-        for digest, data in stored_code.named_in(filter(None, self._rows.values())).items():
+        self._put_code(stored_code.named_in(filter(None, self._rows.values())))
+
+    def _put_code(self, code: Mapping[bytes, bytes]) -> None:
+        for digest, data in code.items():
             if digest not in self._stored_code:
                 self._stored_code[digest] = data
                 self.put(CODE + digest, data)
+
+    def keep_texts(self, code: Mapping[bytes, bytes], /) -> None:
+        """Keep the sources of a journal whose release has stored no text with the code in rows.
+
+        The next edit would drop them, and a search of all rows could take minutes.
+        """
+        if _TEXTS_MARK_ID not in code:
+            self._put_code({digest: code[digest] for digest in sources_in(code)})
 
     def has_open_calls(self) -> bool:
         return self.has_rows(OPEN_CALL)

@@ -22,7 +22,8 @@ from zray.protocol.rows import ActorStart
 from zray.protocol.specs import ROLLBACK
 from zray.refs import ObjectRef, restore
 from zray.serialization import stored_code
-from zray.serialization.module_sources import imported, stored_sources
+from zray.serialization.module_sources import imported
+from zray.serialization.source_records import stored_sources
 from zray.serialization.start_hook import UNSET, has_start_hook, set_attributes
 
 from ..execution_context import ExecutionContext

@@ -23,7 +23,8 @@ from zray.protocol.ids import CODE_VARIABLE
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import NEW, ROLLBACK, CodeChange, UpgradeSpec
-from zray.serialization.module_sources import Source, imported
+from zray.serialization.module_sources import imported
+from zray.serialization.source_records import Source
 
 
 class Reload(BaseException):

@@ -6,16 +6,18 @@ from functools import cache
 from typing import Any
 
 from zray.journal.checkpoints import Origin
+from zray.serialization import foreign_code, stored_code
 from zray.serialization.bindings import Bindings
 from zray.serialization.instance_state import StateCodec
-from zray.serialization.module_sources import SCRIPT, Source, imported
+from zray.serialization.module_sources import SCRIPT, imported
+from zray.serialization.source_records import Source
 
 
 class ClassVersion:
     """One version of an actor's class. Create it before any method can change a global."""
 
     def __init__(self, cls: type, class_id: bytes) -> None:
-        self.cls, self.class_id = cls, class_id
+        self.cls, self.class_id = foreign_code.checked(cls), class_id
         self.codec = StateCodec(cls, _bindings_of(cls, class_id))
         self.script: Source | None = None
         self.revision, self.is_interim, self.captured = 0, False, 0
@@ -29,7 +31,7 @@ class ClassVersion:
         """Return the Origin of the latest state that the codec has encoded."""
         sources = imported.store()
         if self.script is not None:
-            sources[SCRIPT] = self.script.store()
+            sources[SCRIPT] = stored_code.add_source(self.script)
         return Origin(
             identity,
             actor,

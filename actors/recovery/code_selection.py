@@ -21,7 +21,8 @@ from zray.protocol.method_names import name_of
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import NEW, REPLAY
 from zray.serialization import functions, sources
-from zray.serialization.module_sources import SCRIPT, imported, script_source, stored_sources
+from zray.serialization.module_sources import SCRIPT, imported, script_source
+from zray.serialization.source_records import stored_sources
 
 from ..execution_context import ExecutionContext
 from ..methods.code_changes import Reload

@@ -7,17 +7,16 @@ must repeat their own calls in the old form (zray/compat/legacy_calls.py).
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Generator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from zray.compat.fingerprint import changed_class
 from zray.compat.legacy_calls import is_old_form, old_form
 from zray.journal.checkpoints import Origin
 from zray.protocol.method_names import MethodField
 from zray.serialization import bindings
 from zray.serialization.module_sources import imported
+from zray.serialization.snapshots import is_by_reference
 
 from ..keyed.database import slot_of, state_row
 from ..keyed.open_calls import write_open
@@ -55,6 +54,7 @@ class Migrator:
         self._instance = instance
         self._parts = parts
         self._origin = origin
+        self._error: ErrorFactory | None = None
 
     @contextmanager
     def running(self) -> Generator[None]:
@@ -66,24 +66,22 @@ class Migrator:
         self._parts.outgoing.call_form = None
 
     def check_code(self, cls: type, error: ErrorFactory) -> None:
-        """Check the modules that will replay calls. The journal has only hashes of them."""
-        if changed := changed_class(cls, self._origin.fingerprints):
-            reason = (
-                f"the code of {changed} has changed, or the version of a library that it uses,"
-                " and zray 0.2 has not stored the old code"
-            )
+        """Refuse to replay calls with the user's modules. The journal has only a script's code.
+
+        It has hashes of the modules' bytecode, which no other version of Python can compare.
+        """
+        self._error = error
+        self.check_modules(*[cls.__module__] * is_by_reference(cls))
+
+    def check_modules(self, *names: str) -> None:
+        """Repeat that check after the replay, whose calls may have imported modules."""
+        if self._error is not None and (modules := ", ".join(sorted({*names, *imported.known}))):
+            reason = f"zray 0.2 has logged calls without the source of {modules}"
             advice = (
-                "Nothing is lost. Run the old code once with the old libraries, which replays the"
-                " logged calls"
+                "Nothing is lost. Run the program once with zray 0.6.0 and the Python that has"
+                " written the journal, and stop it cleanly"
             )
-            raise error(f"can't be recovered: {reason}. {advice}", reason)
-        if names := ", ".join(sorted(imported.known)):
-            print(
-                f"{self._instance.description} replays calls that zray 0.2 has logged without the"
-                f" source of {names}. The methods are unchanged, but zray cannot check tables and"
-                " private constants there. If you have edited any since then, check the state",
-                file=sys.stderr,
-            )
+            raise self._error(f"can't be recovered: {reason}. {advice}", reason)
 
     def convert_state(self) -> None:
         """Turn the attributes of a shard that has just been unpickled into rows."""

@@ -24,7 +24,7 @@ from zray.protocol import outcome
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef
-from zray.serialization import bindings, blob, stored_code
+from zray.serialization import bindings, blob, foreign_code, stored_code
 from zray.serialization.exceptions import encode_exception
 
 _LOCATE_S = 1.0
@@ -142,9 +142,11 @@ class ObjectArchive:
         if data[0] != outcome.ERROR:
             try:
                 with bindings.using(bindings.active, kind):
-                    value = blob.decode(data)
+                    value = foreign_code.checked(blob.decode(data))
                 # Pickling the value again gives its references their new ids.
                 return runtime.objects.put(value, lambda ref_key: ObjectRef(runtime, ref_key))
+            except foreign_code.ForeignCodeError:
+                raise  # The next checkpoint would replace the value with the error.
             except errors.SerializationError as error:
                 data = outcome.error(encode_exception(error, where="a durable actor's journal"))
         with runtime.lock:

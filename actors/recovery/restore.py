@@ -32,7 +32,7 @@ from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import REPLAY
 from zray.refs import restore
-from zray.serialization import earlier_run, sources, stored_code
+from zray.serialization import earlier_run, foreign_code, sources, stored_code
 from zray.serialization.exception_fields import one_line
 from zray.serialization.module_sources import imported
 
@@ -138,7 +138,7 @@ class Restorer:
             if reason := contents.unrecoverable_reason:
                 raise self._error(f"can't be recovered: {reason}", reason)
             migration = self._migrator.running() if self._migrator else nullcontext()
-            with migration, self._blaming_stored_code():
+            with migration, self._blaming_stored_code(), foreign_code.refusing_calls():
                 self._bring_back(construct)
         if self._parts.checkpointer.failure and not log.is_replayed:
             raise errors.SerializationError(self._parts.checkpointer.failure)
@@ -203,6 +203,8 @@ class Restorer:
         instance, durability = self._instance, self._parts.durability
         try:
             yield
+        except foreign_code.ForeignCodeError as error:
+            raise self._error(f"can't be recovered: {error}", str(error)) from None
         except (errors.ReplayError, errors.DurabilityError, errors.RuntimeEnvSetupError):
             raise
         except Exception as error:
@@ -219,7 +221,8 @@ class Restorer:
             self._context, instance, contents, self._replayer, self._error, self._migrator
         )
         if selection.is_resumed:
-            for digest, data in contents.code.items():  # This cluster may never have seen them.
+            # This cluster may never have seen the code. An entry follows the texts that it names.
+            for digest, data in (stored_code.texts_in(contents.code.values()) | contents.code).items():
                 self._context.runtime.functions.put(digest, data)
         version, changes = selection.select(self._start), instance.code_changes
         imported.add_packages_of(version.cls)
@@ -332,6 +335,9 @@ class Restorer:
         ):
             checksums = self._migrator.checksums if self._migrator else ChecksummedValues
             self._replayer.run(self._context, instance, checksums)
+            foreign_code.check_replay(instance.value)
+            if self._migrator is not None:
+                self._migrator.check_modules()
             replies = [] if is_resumed else self._replayer.replies
             self._commits.on_replayed(replies)
         if not log.is_replayed:
@@ -384,6 +390,7 @@ class Restorer:
             self._migrator.convert_state()
         restore_rows(instance.value, contents.rows)
         self._hook.run()
+        store_of(instance.value).keep_texts(contents.code)
         self._selection.check_state(store_of(instance.value))
         rng_state.load_rng_state(contents.rng_state)
 

@@ -43,6 +43,9 @@ class StateStore:
         """Return whether the state lists calls that the code which began them must finish."""
         return False
 
+    def keep_texts(self, _code: Mapping[bytes, bytes], /) -> None:
+        """Keep those of a journal's CODE records that the state outside it may need."""
+
     def check_code(self) -> None:
         """Raise if new code cannot load the state outside those attributes."""
 

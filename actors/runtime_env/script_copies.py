@@ -20,7 +20,8 @@ from zray.protocol.runtime_env import (
     files_name,
 )
 from zray.serialization import sys_path
-from zray.serialization.module_sources import Source, imported
+from zray.serialization.module_sources import imported
+from zray.serialization.source_records import Source
 
 from . import file_cache
 from .module_overlay import Layer, overlay

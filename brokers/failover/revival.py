@@ -569,9 +569,6 @@ class Revival:
         if python and not source.is_durable:  # A failed start would discard its state.
             attempts.problem = f"it needs a node with Python {python}; {delete_advice(source)}"
             return
-        if python and policy.has_other_bytecode(await self._class_of(store, source)):
-            self._log_once(f"{source.label} has a class of Python {python}: create it again")
-            source = source._replace(state=ENDED)
         if source.state == ENDED:  # Only a new creation resumes it.
             await self.catalog.swap(key, seen, source._replace(holders=holders))
             return
@@ -598,12 +595,6 @@ class Revival:
         finally:
             self._reading.discard(record.key)
         return is_shorter or record.key in self.claims.busy
-
-    async def _class_of(self, store: JournalStore, record: JournalRecord) -> bytes | None:
-        code = store.read_code(record.actor).get(record.class_id)
-        if code is None and (cluster := self._node.cluster) is not None:
-            code, _job = await cluster.gcs_tables.get_function(record.class_id, record.job["job"])
-        return code
 
     async def _on_journal_missing(
         self, store: JournalStore, attempts: _Attempts, seen: Snapshot, record: JournalRecord

@@ -8,7 +8,6 @@ automatically, and revives its actor only if it cannot have a newer replica.
 
 from __future__ import annotations
 
-import pickletools
 from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from typing import Any
@@ -28,7 +27,6 @@ from zray.protocol.journal_records import (
 )
 from zray.protocol.runtime_env import IS_REVIVED, PRELOAD_PATH, merge_runtime_env, parts_of
 from zray.protocol.specs import ActorSpec, Lifecycle
-from zray.protocol.version import PYTHON
 
 Present = Mapping[NodeId, Holder]
 """The directories of the reachable nodes."""
@@ -149,13 +147,6 @@ def next_record(
 def may_lack_journal(record: JournalRecord) -> bool:
     """Return whether an actor may have died before it created its journal, and so never replied."""
     return not (record.lifecycle.has_journal or record.spec.survives_node)
-
-
-def has_other_bytecode(pickled: bytes | None) -> bool:
-    """Return whether a class cannot load in this Python (zray/serialization/reducers.py)."""
-    operations = pickletools.genops(pickled) if pickled else ()
-    strings = {argument for _opcode, argument, _offset in operations if type(argument) is str}
-    return "_rebuild_code" in strings and PYTHON not in strings
 
 
 def revived_spec(record: JournalRecord, job: str) -> tuple[ActorSpec, Lifecycle]:

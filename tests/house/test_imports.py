@@ -18,7 +18,7 @@ from tests.house.sources import PACKAGES, Source, python_files, report
 LAYERS: tuple[tuple[str, ...], ...] = (
     ("zray.protocol.knobs", "zray.host.interpreter"),
     ("zray.host.syscalls", "zray.host.operating_system", "zray.host.stdlib_patches"),
-    ("zray.compat", "zray.compat.moved_modules"),
+    ("zray.compat", "zray.compat.moved_modules", "zray.compat.removed_names"),
     (
         "zray.errors",
         "zray.serialization.exception_fields",
@@ -29,7 +29,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("zray.alias", "zray.alias.activation", "zray.alias.variables", "zray.host.source_finder"),
     (
         *("zray.session*", "zray.options*", "zray.serialization*", "zray.store*"),
-        *("zray.compat.fingerprint", "zray.compat.legacy_calls", "zray.compat.legacy_checkpoint"),
+        *("zray.compat.legacy_calls", "zray.compat.legacy_checkpoint"),
         "zray.compat.legacy_pickles",
         "zray.util.scheduling_strategies",  # Option values, at Ray's import path.
     ),

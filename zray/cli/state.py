@@ -22,7 +22,7 @@ from zray.journal.journal import DATABASE_SUFFIX, records_begin
 from zray.journal.journal_reader import JournalContents
 from zray.journal.lmdb_pages import PageFile
 from zray.protocol.packing import packb
-from zray.serialization.module_sources import code_version
+from zray.serialization.source_records import code_version
 
 
 class StateRequest(Struct, frozen=True):

@@ -20,7 +20,8 @@ from zray.host.boot_clock import boot_time
 from zray.host.paths import modified_at
 from zray.host.source_finder import is_installed
 from zray.serialization.lazy_imports import declared_modules
-from zray.serialization.module_sources import Source, find_module, is_library
+from zray.serialization.module_sources import find_module, is_library
+from zray.serialization.source_records import Source
 
 _PYC_HEADER_BYTES = 16
 _BESIDE_ZRAY = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))

@@ -31,7 +31,8 @@ from typing import TYPE_CHECKING, Any
 from zray.host import script_folder
 from zray.host.paths import modified_at
 from zray.protocol.runtime_env import MODULES, ScriptModules, merge_runtime_env
-from zray.serialization.module_sources import Source, imported
+from zray.serialization.module_sources import imported
+from zray.serialization.source_records import Source
 
 from . import own_modules
 

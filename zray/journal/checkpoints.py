@@ -44,7 +44,7 @@ class Origin(NamedTuple):
     actor: ActorId
     class_id: bytes
     fingerprints: dict[str, bytes]
-    """Release 0.2 has stored these instead of sources (zray/compat/fingerprint.py)."""
+    """Release 0.2 has stored these hashes of bytecode instead of sources."""
     main_classes: dict[str, str]
     """Only in release 0.2: cloudpickle's id for each class of the creator's __main__."""
     sources: dict[str, bytes] = {}  # noqa: RUF012

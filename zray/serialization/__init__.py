@@ -27,13 +27,17 @@ Code that is pickled by value:
     closures.py           sends a function's code once, and its variables with each value
     named_code.py         finds the code that a pickle names, without loading it
     closure_tasks.py      runs all closures of one code object as one remote function
-    sources.py            sends source text, for tracebacks
+    code_objects.py       pickles a code object with the hash of its source text
+    sources.py            reads source text, and shows it in the tracebacks of workers
+    recompile.py          finds the code of another Python in its source text
+    foreign_code.py       the placeholders and the error for such code without a text
+    generated_methods.py  generates the methods of dataclasses and named tuples again
     sys_path.py           sends entries that were added to sys.path
     main_module.py        lets plain pickle find by-value code in a worker
     child_processes.py    sends by-value code to the multiprocessing children of a worker
     annotations.py        reads annotations on all Python versions
     lazy_imports.py       resolves the lazy imports that code uses
-    stored_code.py        the code that values name by digest, for journals
+    stored_code.py        the code and texts that values name by digest, for journals
 
 The state of an actor:
     instance_state.py     the codec of states and timer arguments, for any version of a class
@@ -43,6 +47,7 @@ The state of an actor:
     earlier_run.py        marks the handles and topics that an earlier run has stored
     start_hook.py         runs __zray_start__, and finds the transient attributes
     aliasing.py           keeps the views and gradients of arrays and tensors
+    source_records.py     the stored form of a module's source
     module_sources.py     records, compares and imports the source of the user's modules
 
 Exceptions and diagnosis:

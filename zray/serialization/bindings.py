@@ -21,7 +21,6 @@ import itertools
 import json
 import logging
 import os
-import pickle
 import sys
 import threading
 import zlib
@@ -32,6 +31,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet
 
+from zray.compat import removed_names
 from zray.errors import SerializationError
 from zray.host.stdlib_patches import patch
 
@@ -149,7 +149,7 @@ class Bindings:
         if self.catalog is None or self._own(name).script or not self.catalog.pickles.get(outer):
             return None
         with using(self, EXACT):
-            found = pickle.loads(self.catalog.pickles[outer] or b"")
+            found = removed_names.loads(self.catalog.pickles[outer] or b"")
         self.add(name, found)
         return found
 

@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from . import bindings, main_module
+from . import bindings, foreign_code, generated_methods, main_module
 from .annotations import annotations_of
 
 REDUCTION_LEN = 6
@@ -114,5 +114,7 @@ def set_class_state(cls: type[Any], state: tuple[Any, ...]) -> None:
     for name in stale:
         with suppress(AttributeError):  # Another thread has removed it first.
             delattr(cls, name)
+    if foreign_code.placeholders:
+        generated_methods.replace_placeholders(cls, attributes)
     setter(cls, (attributes, slots))
     main_module.register(cls)

@@ -12,6 +12,7 @@ import warnings
 from functools import partial
 from typing import Any
 
+from zray.compat import removed_names
 from zray.errors import NotInitializedError, SerializationError, ZrayError
 from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol import knobs
@@ -65,7 +66,7 @@ def load(data: bytes) -> Any:
         SerializationError: it needs something that this process lacks, such as a module.
     """
     try:
-        return pickle.loads(data)
+        return removed_names.loads(data)
     except ZrayError:
         raise
     except Exception as error:
@@ -74,7 +75,7 @@ def load(data: bytes) -> Any:
         raise SerializationError(
             "a function or class could not be loaded in this process:"
             f" {type(error).__name__}: {error}. The modules that it imports must be"
-            " installed on every node, and stored code needs the version of Python that wrote it"
+            " installed on every node"
         ) from error
 
 

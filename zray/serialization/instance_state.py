@@ -31,6 +31,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from zray.compat import removed_names
 from zray.errors import SerializationError
 
 from . import (
@@ -40,6 +41,7 @@ from . import (
     contained_refs,
     earlier_run,
     enum_members,
+    foreign_code,
     sentinels,
     stored_names,
 )
@@ -326,10 +328,12 @@ class StateCodec:
         """Return the value of dumps(), or of a blob that an earlier release has stored."""
         with bindings.using(self.table, bindings.STORED):
             if encoded[:1] == pickle.PROTO:
-                return _Format1Unpickler(io.BytesIO(encoded), self, []).load()
-            if encoded[:2] not in (_TAG, _TAG_3):
-                return blob.decode(encoded)
-            return self._load(encoded, persistent_load)
+                value = _Format1Unpickler(io.BytesIO(encoded), self, []).load()
+            elif encoded[:2] not in (_TAG, _TAG_3):
+                value = blob.decode(encoded)
+            else:
+                value = self._load(encoded, persistent_load)
+        return foreign_code.checked(value)
 
     def dump_item(self, value: Any, instance: Any = None, memo: Memo | None = None) -> EncodedState:
         """Do as dumps() does for load_item(). A value of built-in types gets a plain pickle."""
@@ -349,21 +353,22 @@ class StateCodec:
         """Return an instance of this codec's class with the state that encode() has saved.
 
         Raises:
-            SerializationError: the state names something that the code no longer defines.
+            SerializationError: the state names something that the code no longer defines, or has
+                code of another Python that can't be compiled.
         """
         if encoded[: len(_BUILT_IN_HEAD)] == _BUILT_IN_HEAD:
             cls: Any = self.cls
             return build_instance((cls.__new__(cls), _load_built_in(encoded), (), ()))
         tag = bytes(encoded[:2])
         if tag not in _TAGS:
-            return build_instance(self._load(encoded))
+            return foreign_code.checked(build_instance(self._load(encoded)))
         is_earlier = tag == _TAG_1 and not earlier_run.is_loading()  # A key loads after the resume.
         with (
             bindings.using(self.table, bindings.STORED),
             earlier_run.loading() if is_earlier else contextlib.nullcontext(),
         ):
             content = self._load(encoded)
-        return build_instance(content)
+        return foreign_code.checked(build_instance(content))  # __setstate__ may replace old code.
 
     def _load(self, encoded: bytes | memoryview, persistent_load: PersistentIds = None) -> Any:
         data, views = memoryview(encoded), []
@@ -460,7 +465,7 @@ def _pickler() -> Any:
     return StatePickler
 
 
-class _Unpickler(pickle.Unpickler):
+class _Unpickler(removed_names.Unpickler):
     def __init__(self, file: io.BytesIO, codec: StateCodec, views: list[Any]) -> None:
         super().__init__(file)
         cls: Any = codec.cls

@@ -13,19 +13,13 @@ A reload and a load by path read the real file, unless a recovery repeats them w
 
 from __future__ import annotations
 
-import ast
-import hashlib
 import importlib.util
 import io
 import linecache
 import os
 import sys
-import warnings
-import zlib
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
-from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 
@@ -38,72 +32,12 @@ from zray.host.source_finder import (
     texts,
 )
 from zray.host.stdlib_patches import patch
-from zray.protocol.packing import packb, unpackb
 
 from . import sources, stored_code
+from .source_records import Source
 
 SCRIPT = "__main__"
-_TAG = b"\0source1"
-"""Starts a source among a journal's CODE records, where no pickle can. The digit is its format."""
 _get_code = SourceFileLoader.get_code
-
-
-@dataclass(frozen=True)
-class Source:
-    """The text of one module. The name has a suffix ":FILE" for a reload or a load by path."""
-
-    name: str
-    path: str
-    text: bytes
-
-    @cached_property
-    def packed(self) -> bytes:
-        return _TAG + zlib.compress(packb([self.name, os.fsencode(self.path), self.text]), 1)
-
-    @cached_property
-    def digest(self) -> bytes:
-        return hashlib.blake2b(self.packed, digest_size=16).digest()
-
-    @cached_property
-    def fingerprint(self) -> bytes:
-        """The hash of the syntax tree. Parsing is slow, so equal texts are never parsed."""
-        try:
-            with warnings.catch_warnings(action="ignore"):
-                tree = ascii(ast.dump(ast.parse(self.text))).encode()
-        except (SyntaxError, ValueError, RecursionError):
-            tree = self.text
-        return hashlib.blake2b(tree, digest_size=16).digest()
-
-    @property
-    def checksum(self) -> str:
-        return str(zlib.crc32(self.text))
-
-    def is_same_code(self, other: Source | None) -> bool:
-        return other is not None and (
-            self.text == other.text or self.fingerprint == other.fingerprint
-        )
-
-    def store(self) -> bytes:
-        """Have this process's journals copy the source, and return its digest."""
-        stored_code.add(self.digest, self.packed)
-        return self.digest
-
-
-def stored_sources(digests: Mapping[str, bytes], code: Mapping[bytes, bytes]) -> dict[str, Source]:
-    """Return the sources that a checkpoint names, and those that later calls have imported."""
-    found = {}
-    for digest, data in code.items():
-        if data.startswith(_TAG):
-            name, path, text = unpackb(zlib.decompress(data[len(_TAG) :]))
-            if digests.get(name, digest) == digest:
-                found[name] = Source(name, os.fsdecode(path), text)
-    return found
-
-
-def code_version(digests: Mapping[str, bytes], code: Mapping[bytes, bytes]) -> str:
-    """Return a short hash of a journal's script and modules, without running them."""
-    rows = sorted((name, each.fingerprint) for name, each in stored_sources(digests, code).items())
-    return hashlib.blake2b(packb(rows), digest_size=6).hexdigest()
 
 
 def script_source() -> Source | None:
@@ -205,7 +139,7 @@ class ModuleSources(SourceFinder):
         self.known[source.name] = source
         self.changes += 1
         if self._is_journaled:
-            source.store()
+            stored_code.add_source(source)
             if not source.is_same_code(earlier) and (runtime := sources.current_runtime()):
                 runtime.hooks.on_unreplayable()  # A replay has only one text for each module.
 
@@ -226,7 +160,7 @@ class ModuleSources(SourceFinder):
     def store(self) -> dict[str, bytes]:
         """Have the journals copy all sources, also those of later imports. Return the digests."""
         self._is_journaled = True
-        return {name: each.store() for name, each in self.known.copy().items()}
+        return {name: stored_code.add_source(each) for name, each in self.known.copy().items()}
 
     # -- Changes ---------------------------------------------------------------------------------
 

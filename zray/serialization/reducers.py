@@ -20,22 +20,17 @@ from types import CodeType, FunctionType
 from typing import Any, ClassVar
 
 from zray.compat.moved_modules import forward
-from zray.errors import SerializationError
 
-from . import class_state, enum_members, main_module, sentinels, sources, tensors
+from . import class_state, code_objects, enum_members, main_module, sentinels, tensors
 from .annotations import annotations_of, reduce_forward_ref
 from .definitions import REDUCERS, check_globals, reduce_singleton
 from .lazy_imports import LazyImport, resolve_imports
-from .set_literals import with_stable_sets
 from .snapshots import is_by_reference
 
 Reducer = Callable[[Any], Any]
 BufferCallback = Callable[[pickle.PickleBuffer], Any]
 
 _PART_BYTES_MIN = 64 * 1024
-_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
-_PYTHON_OF_0_1 = _PYTHON if sys.version_info < (3, 14) else "3.13 or older"
-"""zray 0.1.0 has recorded no version of Python, and does not run on Python 3.14."""
 
 custom_reducers: dict[type[Any], Reducer] = {}
 """The reducers by exact type."""
@@ -112,10 +107,7 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
     reduce_code = table[CodeType]
 
     def keep_name(code: CodeType) -> Any:
-        make, parts = reduce_code(code)
-        if frozenset in map(type, code.co_consts):
-            parts = with_stable_sets(parts)
-        return _rebuild_code, (make, parts, code.co_filename, *sources.publish(code), _PYTHON)
+        return _rebuild_code, code_objects.reduce(code, reduce_code)
 
     class ByValuePickler(base):  # type: ignore[misc]
         """cloudpickle's Pickler, in which zray's reducers take precedence."""
@@ -179,25 +171,9 @@ def copy_function(function: FunctionType) -> FunctionType:
     return twin
 
 
-def _rebuild_code(
-    make: Callable[..., Any],
-    parts: tuple[Any, ...],
-    filename: str,
-    source: bytes,
-    is_main: bool,
-    python: str = _PYTHON_OF_0_1,
-) -> Any:
-    """Create a code object and restore its file name, which some cloudpickle versions replace.
-
-    Pickles of zray 0.1.0 call this function without `python`.
-    """
-    if python != _PYTHON:  # Bytecode of another version can crash the interpreter.
-        raise SerializationError(
-            f"code from {filename} was pickled by Python {python}, and this process runs Python"
-            f" {_PYTHON}: use Python {python} here too"
-        )
-    sources.install(filename, source, is_main)
-    return make(*parts).replace(co_filename=filename)
+def _rebuild_code(*arguments: Any) -> CodeType:
+    """Return a code object. Stored pickles name this function."""
+    return code_objects.rebuild(*arguments)
 
 
 def _reduce_cached(function: Any) -> Any:

@@ -1,6 +1,6 @@
-"""Sends the source text of by-value code, so that workers can show it.
+"""Reads the source text of by-value code, and lets workers show it.
 
-publish() stores the text of a code object's file in the GCS once, under its hash. install() fetches
+code_objects.py stores the text of a code object's file in the GCS, under its hash. install() fetches
 the text once and gives it to linecache, which tracebacks, inspect, warnings and debuggers all use.
 They then show the driver's source, even for a notebook cell or a script that exists on no other
 node. If the text is unavailable, the code still runs.
@@ -19,9 +19,12 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from zray.errors import ZrayError
+from zray.host import source_finder
 from zray.protocol import knobs
 from zray.protocol.code_ids import code_hash
 from zray.protocol.limits import FUNCTION_BYTES_WARN
+
+from .source_records import as_read
 
 _RECHECK_S = 1.0
 """A file may be edited and run again within a session, so it is checked again after this time."""
@@ -40,7 +43,7 @@ class _Text(NamedTuple):
 
 
 _texts: dict[str, _Text] = {}
-"""The text that was last published or installed, by file name."""
+"""The text that was last read or installed, by file name."""
 _requested: dict[str, bytes] = {}
 """The source id that was last requested for each file name, whether or not it arrived."""
 _current: Callable[[], Any] | None = None
@@ -74,19 +77,27 @@ def set_fetch(fetch: Callable[[bytes], bytes]) -> None:
     _fetch = fetch
 
 
-def publish(code: CodeType) -> tuple[bytes, bool]:
-    """Store the source of a code object, and return its id (b"" if there is no source).
+def read(code: CodeType) -> tuple[bytes, bytes]:
+    """Return the id and the text of the source of a code object that this process has compiled.
 
-    Also return whether the file is that of __main__, which inspect needs in order to find a class.
+    Both are b"" if there is no source. The file may have been edited since the import.
     """
-    text = _texts.get(code.co_filename)
-    if text is None or time.monotonic() - text.checked_at_s > _RECHECK_S:
-        text = _texts[code.co_filename] = _read(code, text)
-    if text.source_id:
-        runtime = current_runtime()
-        if runtime is not None:
-            runtime.functions.put(text.source_id, text.data)
-    return text.source_id, code.co_filename == getattr(sys.modules.get("__main__"), "__file__", 0)
+    filename = code.co_filename
+    current = _texts.get(filename)
+    if current is None or time.monotonic() - current.checked_at_s > _RECHECK_S:
+        current = _texts[filename] = _read(code, current)
+    imported = source_finder.texts.get(filename) or source_finder.earlier_texts.get(filename)
+    if imported and imported != current.data and (text := as_read(imported)) != current.data:
+        if _has_code(text, code) and not _has_code(current.data, code):
+            return code_hash(text), text
+    return current.source_id, current.data
+
+
+def _has_code(text: bytes, code: CodeType) -> bool:
+    from .recompile import compiled  # Only an edit needs the compiler.
+
+    found = compiled(text, code.co_filename, code.co_flags)
+    return found is not None and code in found.codes
 
 
 @contextlib.contextmanager
@@ -125,8 +136,13 @@ def install(filename: str, source_id: bytes, is_main: bool) -> None:
         sys.modules["__main__"].__file__ = filename
 
 
+def known_text(source_id: bytes) -> bytes:
+    """Return the text with this id if it was the last one read or installed for a file, or b""."""
+    return next((text.data for text in [*_texts.values()] if text.source_id == source_id), b"")
+
+
 def text_of(filename: str) -> bytes:
-    """Return the text that was last published or installed for a file, or b""."""
+    """Return the text that was last read or installed for a file, or b""."""
     return _texts[filename].data if filename in _texts else b""
 
 

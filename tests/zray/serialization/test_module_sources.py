@@ -2,7 +2,8 @@
 
 import pytest
 
-from zray.serialization.module_sources import ModuleSources, Source, code_version, stored_sources
+from zray.serialization.module_sources import ModuleSources
+from zray.serialization.source_records import Source, code_version, stored_sources
 
 OLD = Source("kiosk.rates", "/gone/kiosk/rates.py", b"_PRICES = {'tea': 3}")
 

@@ -1,0 +1,233 @@
+"""Finds the function of a source text that another Python has compiled to a stored code object.
+
+The text has the hash that was stored with the code. That is no proof yet: releases before 0.7 have
+recorded the hash of the file at each commit, even for a lambda from before an edit. A function
+therefore matches only if its parameters, variables, names, literals and operators equal the stored
+ones, at the same columns. It may have moved to another line.
+
+This module knows no opcodes of other versions. It reads the raw argument of each stored instruction
+in every way that a version may have meant it, and looks for the new operand among those readings.
+"""
+
+from __future__ import annotations
+import __future__
+
+import ast
+import dis
+import inspect
+import re
+import warnings
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from types import CodeType
+from typing import Any, NamedTuple
+
+from zray.protocol import knobs
+
+_KINDS = (
+    inspect.CO_VARARGS
+    | inspect.CO_VARKEYWORDS
+    | inspect.CO_GENERATOR
+    | inspect.CO_COROUTINE
+    | inspect.CO_ASYNC_GENERATOR
+)
+_VERSION_SCOPES = re.compile(r"(<(list|set|dict)comp>|<locals>|<generic parameters of \w+>)\.")
+"""The parts of a qualified name that differ between versions."""
+_NAMING_OPERATIONS = re.compile(r"LOAD_(FAST(?!_AND_CLEAR).*|DEREF|GLOBAL|ATTR)|STORE_ATTR")
+_IMMEDIATE_LOADS = ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
+"""The argument of these instructions stands for a constant that `co_consts` lacks."""
+_WITHOUT_IMMEDIATES = ("", "3.11", "3.12", "3.13")
+_COMPARISON_SHIFTS = {"3.11": (0,), "3.12": (4,), "": (0, 4, 5)}
+"""The bits by which a version shifts the number of a comparison. Later versions shift by 5."""
+
+
+class StoredCode(NamedTuple):
+    """The arguments of CodeType(), as each Python from 3.11 on has pickled them."""
+
+    co_argcount: int
+    co_posonlyargcount: int
+    co_kwonlyargcount: int
+    co_nlocals: int
+    co_stacksize: int
+    co_flags: int
+    co_code: bytes
+    co_consts: tuple[Any, ...]
+    """The nested code objects are already those of this Python."""
+    co_names: tuple[str, ...]
+    co_varnames: tuple[str, ...]
+    co_filename: str
+    co_name: str
+    co_qualname: str
+    co_firstlineno: int
+    co_linetable: bytes
+    co_exceptiontable: bytes
+    co_freevars: tuple[str, ...]
+    co_cellvars: tuple[str, ...]
+
+
+_Span = tuple[Any, ...]
+"""The first line, the last line, the first column and the last column of an instruction."""
+
+
+class _Argument(NamedTuple):
+    """The lowest byte of the argument of a stored instruction."""
+
+    byte: int
+    code: StoredCode
+
+    def may_name(self, name: str) -> bool:
+        """Return whether the byte may be an index of the name, with flags or a second index."""
+        code, byte = self.code, self.byte
+        variables = [*dict.fromkeys((*code.co_varnames, *code.co_cellvars)), *code.co_freevars]
+        return name in (
+            *(*code.co_names[byte::256], *code.co_names[byte >> 1 :: 128]),
+            *(*variables[byte::256], *variables[byte >> 4 :][:1], *variables[byte & 15 :][:1]),
+        )
+
+
+class CompiledText:
+    """The code objects of one source text."""
+
+    def __init__(self, text: str, filename: str, flags: int) -> None:
+        flags |= ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
+        with warnings.catch_warnings(action="ignore"):  # The user may have edited it long ago.
+            self.codes = [*nested_in(compile(text, filename, "exec", flags, dont_inherit=True))]
+        self._by_name = defaultdict[str, list[CodeType]](list)
+        for code in self.codes:
+            self._by_name[_VERSION_SCOPES.sub("", code.co_qualname)].append(code)
+
+    def find(self, family: list[StoredCode], python: str) -> CodeType | None:
+        """Return the code object that matches a stored one, or None if there is no single one.
+
+        Args:
+            family: the stored code, and then the nested code that has no match of its own, such as
+                the comprehensions of Python 3.11.
+            python: the version that has compiled it, or "" if that is not recorded.
+        """
+        stored = family[0]
+        namesakes = self._by_name.get(_VERSION_SCOPES.sub("", stored.co_qualname), ())
+        found = [
+            code
+            for code in namesakes
+            if _signature_of(code) == _signature_of(stored) and _has_body(code, family, python)
+        ]
+        found = [code for code in found if code.co_firstlineno == stored.co_firstlineno] or found
+        bodies = {code.replace(co_firstlineno=1, co_linetable=b"") for code in found}
+        return found[0] if len(bodies) == 1 else None
+
+
+@lru_cache(maxsize=knobs.memoized(8))
+def _compiled(text: bytes, filename: str, flags: int) -> CompiledText | None:
+    try:
+        return CompiledText(text.decode("utf-8", "surrogatepass"), filename, flags)
+    except (SyntaxError, ValueError):
+        return None
+
+
+def compiled(text: bytes, filename: str, code_flags: int) -> CompiledText | None:
+    """Compile a text, or return None if it is not valid in this Python.
+
+    Args:
+        code_flags: those of one of its code objects. A notebook's cell inherits future imports.
+    """
+    return _compiled(text, filename, code_flags & __future__.annotations.compiler_flag)
+
+
+def nested_in(code: CodeType | StoredCode) -> Iterator[CodeType]:
+    """Yield the code objects among the constants of a code object, at any depth."""
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            yield constant
+            yield from nested_in(constant)
+
+
+def _signature_of(code: CodeType | StoredCode) -> tuple[Any, ...]:
+    counts = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount
+    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    return counts, parameters, code.co_flags & _KINDS, code.co_freevars
+
+
+def _names_of(codes: Iterable[CodeType | StoredCode]) -> set[str]:
+    """Return the globals and attributes that some code uses. The compiler adds the special ones."""
+    names = (name for code in codes for each in (code, *nested_in(code)) for name in each.co_names)
+    return {name for name in names if not _is_special(name)}
+
+
+def _is_special(name: str) -> bool:
+    return name.startswith("__") and name.endswith("__")
+
+
+def _has_body(code: CodeType, family: list[StoredCode], python: str) -> bool:
+    if _names_of([code]) != _names_of(family):
+        return False
+    arguments = _arguments_by_span(family, code.co_firstlineno - family[0].co_firstlineno)
+    literals = _literals_of(each.co_consts for each in family)
+    if {"any", "all"} & {*code.co_names}:  # The compiler inlines these calls of a generator.
+        literals |= {"True", "False"}
+    own = [(each, _span_of(each.positions)) for each in dis.get_instructions(code)]
+    own = [(instruction, span) for instruction, span in own if span]
+    # Python 3.12 keeps no position for the body of `lambda: 0`.
+    return (not arguments or _has_same_end(own, arguments)) and all(
+        _is_stored(instruction, arguments.get(span, []), literals, python)
+        for instruction, span in own
+    )
+
+
+def _has_same_end(own: list[tuple[dis.Instruction, _Span]], stored: Iterable[_Span]) -> bool:
+    own_end = max(((span[1], span[3]) for _instruction, span in own), default=(0, 0))
+    stored_end = max((span[1], span[3]) for span in stored)
+    # An instruction that loads two variables has only the position of the first.
+    lossy_lines = {span[1] for each, span in own if each.opname.count("_FAST") == 2}
+    return own_end == stored_end or (own_end < stored_end and stored_end[0] in lossy_lines)
+
+
+def _span_of(positions: Any) -> _Span:
+    """Return () for an instruction that stands for no part of the text."""
+    return (*positions,) if positions[3] else ()
+
+
+def _arguments_by_span(family: list[StoredCode], moved_by: int) -> dict[_Span, list[_Argument]]:
+    found: dict[_Span, list[_Argument]] = {}
+    for code in family:
+        first_line = code.co_firstlineno + moved_by
+        # Any code object can decode the table, whose format is the same from Python 3.11 on.
+        table = _span_of.__code__.replace(co_linetable=code.co_linetable, co_firstlineno=first_line)
+        for span, byte in zip(map(_span_of, table.co_positions()), code.co_code[1::2], strict=False):
+            if span:
+                found.setdefault(span, []).append(_Argument(byte, code))
+    return found
+
+
+def _literals_of(constants: Iterable[Any]) -> set[str]:
+    """Return the repr() of each literal among some constants, also inside a tuple or a slice."""
+    found = set[str]()
+    for constant in constants:
+        if type(constant) in (tuple, frozenset):
+            found |= _literals_of(constant)
+        elif type(constant) is slice:
+            found |= _literals_of({constant.start, constant.stop, constant.step} - {None})
+        elif type(constant) is not CodeType and not callable(constant):
+            found.add(repr(constant))
+    return found
+
+
+def _is_stored(
+    instruction: dis.Instruction, arguments: list[_Argument], literals: set[str], python: str
+) -> bool:
+    """Return whether the stored arguments at the position of an instruction have its operand."""
+    opname, operand = instruction.opname, instruction.argval
+    raw = {each.byte for each in arguments}
+    if opname in _IMMEDIATE_LOADS and python not in _WITHOUT_IMMEDIATES and instruction.arg in raw:
+        return True
+    if opname == "LOAD_CONST" or opname in _IMMEDIATE_LOADS:
+        return _literals_of([operand]) <= literals
+    if opname == "BINARY_OP":  # A subscript had an instruction of its own before Python 3.14.
+        return instruction.arg in raw or (instruction.argrepr == "[]" and bool(raw))
+    if opname == "COMPARE_OP":
+        numbers = {byte >> shift for byte in raw for shift in _COMPARISON_SHIFTS.get(python, (5,))}
+        return dis.cmp_op.index(operand) in numbers
+    if _NAMING_OPERATIONS.fullmatch(opname) and arguments:
+        name = operand[0] if type(operand) is tuple else operand
+        return _is_special(name) or any(each.may_name(name) for each in arguments)
+    return True
