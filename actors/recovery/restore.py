@@ -222,7 +222,9 @@ class Restorer:
         )
         if selection.is_resumed:
             # This cluster may never have seen the code. An entry follows the texts that it names.
-            for digest, data in (stored_code.texts_in(contents.code.values()) | contents.code).items():
+            for digest, data in (
+                stored_code.texts_in(contents.code.values()) | contents.code
+            ).items():
                 self._context.runtime.functions.put(digest, data)
         version, changes = selection.select(self._start), instance.code_changes
         imported.add_packages_of(version.cls)

@@ -27,6 +27,7 @@ from zray.journal.journal_reader import CREATION
 from zray.journal.journal_store import JournalStore
 from zray.protocol import knobs, outcome
 from zray.protocol.code_ids import with_dependencies
+from zray.protocol.end_reasons import CRASHED
 from zray.protocol.ids import JOB_VARIABLE, ActorId, NodeId, external_process_id, object_id
 from zray.protocol.journal_records import (
     ENDED,
@@ -46,12 +47,19 @@ from zray.protocol.specs import encode_actor
 from zray.serialization.exceptions import encode_exception
 
 from ..actor_manager.lasting_nodes import ephemeral_node_error, needs_lasting_node
-from ..actor_manager.manager import Actor, Start
+from ..actor_manager.manager import ALIVE, Actor, Start
 from ..journals import revival_policy as policy
 from ..journals.in_sync_sets import InSyncSets
 from ..journals.journal_catalog import Catalog, GcsCatalog, LocalCatalog, Snapshot
 from ..journals.journal_claims import Claim, JournalClaims
-from ..journals.revival_texts import delete_advice, why_ahead, why_away, why_ephemeral, why_foreign
+from ..journals.revival_texts import (
+    delete_advice,
+    why_ahead,
+    why_away,
+    why_ephemeral,
+    why_foreign,
+    why_other_python,
+)
 from ..journals.stale_copies import StaleCopies
 from ..processes.loop import SWEEP_S, Condition
 
@@ -102,6 +110,9 @@ class Revival:
         self._final_writes: set[ActorId] = set()
         """The dead actors whose end the catalog has not recorded yet."""
         self._attempts: dict[bytes, _Attempts] = {}
+        self._of_other_python: set[ActorId] = set()
+        """The revived actors of another Python that have not started, which may be because their
+        code can't be compiled. They are not durable, so an end would discard their state."""
         self._reading: set[bytes] = set()
         self._catalog_id = ""
         self._logged: set[str] = set()
@@ -158,12 +169,17 @@ class Revival:
             if actor_id not in self._keys:
                 self._keys[actor_id] = catalog_key_of(actor.spec)
                 self._sets.track(actor_id, {})
+            if actor.state == ALIVE:
+                self._of_other_python.discard(actor_id)
             stored = encode_actor(actor.spec, actor.lifecycle)
             self._sets.set_fields(actor_id, class_id=actor.class_id, details=stored)
         elif actor_id in self._keys:
             death = manager.dead.get(actor_id)
             is_lost = death is None or death.is_lost
             is_lost = is_lost or (death is not None and death.crashed and self._is_stopping)
+            if is_lost or death is None or death.reason != CRASHED:
+                self._of_other_python.discard(actor_id)
+            is_lost = is_lost or actor_id in self._of_other_python
             changes = {**self._sets.forget(actor_id), "state": LOST if is_lost else ENDED}
             self._node.loop.spawn(self._write_final(actor_id, changes))
 
@@ -565,9 +581,8 @@ class Revival:
             attempts.problem = ""
             return
         holders = source.holders if source is record else (store.holder,)
-        python = other_python_of(source.job.get("path", ())) if source.state != ENDED else ""
-        if python and not source.is_durable:  # A failed start would discard its state.
-            attempts.problem = f"it needs a node with Python {python}; {delete_advice(source)}"
+        if source.actor in self._of_other_python:
+            attempts.problem = why_other_python(source)
             return
         if source.state == ENDED:  # Only a new creation resumes it.
             await self.catalog.swap(key, seen, source._replace(holders=holders))
@@ -618,6 +633,8 @@ class Revival:
                 node.local_tables.store_function(code_id, code)
                 node.shared_tables.put_function(code_id, code)
         self.track(record)
+        if not record.is_durable and other_python_of(record.job.get("path", ())):
+            self._of_other_python.add(record.actor)
         node.objects.actor_revived(record.actor)
         request = {**record.spec.resources, **record.spec.placement}
         fits = all(node.resources.total.get(name, 0) >= units for name, units in request.items())

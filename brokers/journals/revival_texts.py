@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from zray.protocol.journal_records import ENDED, Holder, JournalRecord
+from zray.protocol.runtime_env import other_python_of
 
 from .revival_policy import Present, absent_holders, usable_nodes
 
@@ -38,6 +39,14 @@ def why_foreign(record: JournalRecord) -> str:
         f"{record.label} has a journal on this node that may be stale, because it belongs to"
         " another cluster, or to this one before its GCS was replaced: start the node in that"
         f" cluster, or else {delete_advice(record)}"
+    )
+
+
+def why_other_python(record: JournalRecord) -> str:
+    python = other_python_of(record.job.get("path", ()))
+    return (
+        f"it was created with Python {python}, and its start has failed, as `zray-node logs` shows."
+        f" Remove the cause and restart this node, or else {delete_advice(record)}"
     )
 
 

@@ -22,6 +22,7 @@ from zray.protocol import knobs
 from zray.protocol.version import PYTHON
 
 from . import foreign_code, sources, stored_code
+from .generated_methods import GENERATORS
 from .set_literals import with_stable_sets
 from .source_records import texts_of
 
@@ -54,7 +55,7 @@ def reduce(code: CodeType, reduce_code: Callable[[CodeType], Any]) -> tuple[Any,
     origin = _origins.get(id(code)) or _remember(code, *sources.read(code))
     text_id = origin.text_id
     if text_id and (text := origin.text or _known_text(text_id) or _file_once(text_id, filename)):
-        stored_code.add(text_id, text)
+        _keep(code, text_id, text)
         if (runtime := sources.current_runtime()) is not None:
             runtime.functions.put(text_id, text)
     make, parts = reduce_code(code)
@@ -100,8 +101,14 @@ def rebuild(
     for each in codes:
         _remember(each, text_id, text)
     if text:
-        stored_code.add(text_id, text)
+        _keep(code, text_id, text)
     return code
+
+
+def _keep(code: CodeType, text_id: bytes, text: bytes) -> None:
+    """Have this process's journals copy a text, unless another Python can do without it."""
+    if not code.co_qualname.startswith(GENERATORS):
+        stored_code.add(text_id, text)
 
 
 def _known_text(text_id: bytes) -> bytes:

@@ -28,9 +28,10 @@ T = TypeVar("T")
 _PLACEHOLDER = """
 def outer({variables}):
     def placeholder(*args, **kwargs):
-        __import__({module!r}, fromlist="*").on_call({message!r})
+        __import__({module!r}, fromlist="*").__dict__["on_call"]({message!r})
         return [{variables}]
 """
+"""It uses only special names, which recompile.py ignores in the code around it."""
 
 
 class ForeignCodeError(SerializationError):

@@ -7,15 +7,13 @@ their source (code_objects.py). A twin class with the same fields supplies new o
 from __future__ import annotations
 
 import collections
-import dataclasses
-import inspect
 from collections.abc import Iterator
 from types import FunctionType
 from typing import Any
 
 from .foreign_code import Placeholder, placeholder_of
 
-_GENERATORS = ("__create_fn__.", "namedtuple.")
+GENERATORS = ("__create_fn__.", "namedtuple.")
 """The start of the qualified name of a generated method's code."""
 _OPTIONS = ("init", "repr", "eq", "order", "unsafe_hash", "frozen")
 _FIELD_OPTIONS = ("default", "default_factory", "init", "repr", "hash", "compare", "kw_only")
@@ -41,25 +39,30 @@ def replace_placeholders(cls: type, attributes: dict[str, Any]) -> None:
 
 
 def _functions_in(method: Any) -> Iterator[FunctionType]:
-    """Yield the function of a method, and the one that this function wraps."""
+    """Yield the function of a method, and those that this function wraps."""
     function = method.__func__ if type(method) in (staticmethod, classmethod) else method
     if type(function) is FunctionType:
-        yield from {function, inspect.unwrap(function)}
+        yield function
+        yield from _functions_in(vars(function).get("__wrapped__"))
 
 
 def _generated(name: str, method: Any) -> Placeholder | None:
     for placeholder in filter(None, map(placeholder_of, _functions_in(method))):
         code = placeholder.stored
         is_tuple_constructor = name == "__new__" and code.co_names == ("_tuple_new",)
-        if is_tuple_constructor or code.co_qualname.startswith(_GENERATORS):
+        if is_tuple_constructor or code.co_qualname.startswith(GENERATORS):
             return placeholder
     return None
 
 
 def _twin_of_dataclass(cls: type, attributes: dict[str, Any], init: Placeholder | None) -> type:
+    import dataclasses
+
     fields = attributes["__dataclass_fields__"]
     holder: Any = type("Holder", (), {"__dataclass_fields__": fields})
-    kinds: dict[str, Any] = dict.fromkeys(init.stored.co_varnames if init else (), dataclasses.InitVar)
+    kinds: dict[str, Any] = dict.fromkeys(
+        init.stored.co_varnames if init else (), dataclasses.InitVar
+    )
     kinds |= {each.name: Any for each in dataclasses.fields(holder)}
     specs = [
         (name, kinds[name], dataclasses.field(**{x: getattr(each, x) for x in _FIELD_OPTIONS}))

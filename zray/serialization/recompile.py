@@ -193,7 +193,9 @@ def _arguments_by_span(family: list[StoredCode], moved_by: int) -> dict[_Span, l
         first_line = code.co_firstlineno + moved_by
         # Any code object can decode the table, whose format is the same from Python 3.11 on.
         table = _span_of.__code__.replace(co_linetable=code.co_linetable, co_firstlineno=first_line)
-        for span, byte in zip(map(_span_of, table.co_positions()), code.co_code[1::2], strict=False):
+        for span, byte in zip(
+            map(_span_of, table.co_positions()), code.co_code[1::2], strict=False
+        ):
             if span:
                 found.setdefault(span, []).append(_Argument(byte, code))
     return found
