@@ -3,8 +3,6 @@
 With `worker`, it resumes a worker that had to exec() a new interpreter. Only zray runs this.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

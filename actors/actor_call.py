@@ -1,7 +1,5 @@
 """An actor call in the process that runs it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -3,8 +3,6 @@
 get_runtime_context() and recursive cancellation depend on this.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar

@@ -3,8 +3,6 @@
 Such a call may wait for an actor that the program creates only after this one is ready.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

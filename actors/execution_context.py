@@ -5,8 +5,6 @@ serves its own objects (embedded/service.py). They differ in where classes come 
 are flushed, and what happens after an actor exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

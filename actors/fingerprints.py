@@ -4,8 +4,6 @@ A fingerprint is a content hash in which a reference stands for its origin (orig
 items, and the arguments of calls and steps all use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from functools import partial
 from threading import get_ident

@@ -9,8 +9,6 @@ pause must not harm the program, so it yields to any call that waits behind the 
 generator with a deadline, or with a backlog of the user's choice, does not pause in this way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

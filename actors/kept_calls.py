@@ -5,8 +5,6 @@ so most are duplicates. An answer is reported together with the call's reply. If
 before the node took over, the duplicate gets a stand-in for it, which only the node hears of.
 """
 
-from __future__ import annotations
-
 import logging
 import pickle
 import time

@@ -4,8 +4,6 @@ A load failure comes before the function or constructor is called, so another at
 safe. An import that fails inside the function is an ordinary exception, and only gets a note.
 """
 
-from __future__ import annotations
-
 import os
 
 from zray.errors import RuntimeEnvSetupError, SerializationError

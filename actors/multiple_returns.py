@@ -3,8 +3,6 @@
 If a generator raises, the values that it has already yielded stand, and the rest get the error.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

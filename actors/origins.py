@@ -4,8 +4,6 @@ Such a reference has another id in each attempt, and its value may not exist yet
 known by its *origin*: the function and the arguments that compute it, or the value of a put().
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Sequence
 
 from msgspec import Struct

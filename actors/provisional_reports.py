@@ -5,8 +5,6 @@ ends. The worker retracts a report ahead of its next output. A driver that has t
 call that handled the error therefore never sees the report.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from itertools import count

@@ -5,8 +5,6 @@ that no call runs twice and no caller waits forever. Local calls are not tracked
 within a node are never lost.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence, Set
 from itertools import repeat

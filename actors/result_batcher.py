@@ -3,8 +3,6 @@
 Results are batched into one message for each range or caller, but never while the worker is idle.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ and nothing can continue it. If it has changed nothing, the repeat runs it again
 repeat gets the items so far, and then an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from zlib import crc32

@@ -6,8 +6,6 @@ doubles whenever the consumer has taken nothing for a while. Such a program thus
 is logarithmic in the size of its items, and a consumer that is merely late finds few of them.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from zray.protocol import knobs

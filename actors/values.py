@@ -6,8 +6,6 @@ It pins an object that a second call takes, such as a policy's weights, until it
 still gets a private copy-on-write view, so no call sees the writes of an earlier one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

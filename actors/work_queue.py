@@ -4,8 +4,6 @@ The main thread dequeues work, while the I/O thread may remove tasks that have n
 stealing or cancellation.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

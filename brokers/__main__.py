@@ -6,8 +6,6 @@ zray starts these itself; users run zray-node.
     python -m zray.brokers gcs --dir DIR --ready-fd N --bind ENDPOINT
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

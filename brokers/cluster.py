@@ -11,8 +11,6 @@ so both sides discard their shared state and start again. Each LINK_HELLO says h
 the sender has lost each node, which lets the receiver notice a loss that it has not seen itself.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections import deque

@@ -17,8 +17,6 @@ begin to move, and it waits only for running calls if no other node stays.
 SIGTERM may mean only a restart, so a voter keeps its vote.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterator

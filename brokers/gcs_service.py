@@ -6,8 +6,6 @@ session. If the node runs a GCS process itself, it also proxies for that process
 new leader to the other nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

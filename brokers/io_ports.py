@@ -3,8 +3,6 @@
 node_process.py opens the real ones, and tests/sim supplies simulated ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ The head runs one, and so does a node that was started as a voter or that an ope
 since. The operator's choice is saved in the node's directory and overrides --voter.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 It samples with every sweep of the node, and more often as free memory shrinks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import TYPE_CHECKING

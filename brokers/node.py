@@ -37,8 +37,6 @@ A malformed message is counted and logged, and never ends the node. If the zygot
 that started the node dies, the node stops.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

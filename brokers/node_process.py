@@ -5,8 +5,6 @@ reports on a pipe once the first worker is ready, and runs the event loop (node.
 stops.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

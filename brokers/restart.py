@@ -5,8 +5,6 @@ gets a new id, so nothing of the dead incarnation can be mistaken for the new on
 actor, driver or connection carries over.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

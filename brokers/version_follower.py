@@ -4,8 +4,6 @@ brokers/gcs/cluster_version.py decides the version. The node reads it from the G
 local tables if it is not in a cluster.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Any
 

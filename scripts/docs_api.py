@@ -1,7 +1,5 @@
 """Generates the API reference from the docstrings of the public names in PARTS."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import inspect

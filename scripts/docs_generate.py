@@ -1,7 +1,5 @@
 """Generates pages of the manual from the code's tables and docstrings."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import importlib

@@ -3,8 +3,6 @@
 This module must not import zray, so that tests/house can run when the package fails to import.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

@@ -11,8 +11,6 @@ operations replaces the other. An operation whose response shows that it changed
 linearized as early as possible.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

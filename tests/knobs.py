@@ -12,8 +12,6 @@ limits, `--limits all` with all of them, and `--marks` prints the limits that ea
 `python -m tests.knobs` lists all limits.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import os

@@ -3,8 +3,6 @@
 Call Snapshot.take() before a test and assert_returned() after it.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import Counter

@@ -9,8 +9,6 @@ that a node shares with another process. The watcher sees only the nodes that de
 process, or whose directories are in the run's folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

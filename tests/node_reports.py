@@ -3,8 +3,6 @@
 brokers/node_process.py appends to a file that an environment variable names.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

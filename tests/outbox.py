@@ -1,7 +1,5 @@
 """Decodes the messages in a session's outbox. Payloads are left out; see outbox.messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.wire import plain

@@ -3,8 +3,6 @@
 capfd and capsys lose the lines that another thread prints while the test reads them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import re

@@ -4,8 +4,6 @@ This adapter is the only module through which the end-to-end tests reach interna
 take and return plain values, so a redesign of zray changes their bodies and no test.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

@@ -4,8 +4,6 @@ Each file connects as a new job. When it has disconnected, the nodes must become
 no file depends on an earlier one.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

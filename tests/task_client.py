@@ -1,7 +1,5 @@
 """A client's task submitter without sockets, for tests that feed it events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.outbox import sent

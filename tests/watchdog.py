@@ -5,8 +5,6 @@ before that, the watchdog reports what each child process is doing. Well after i
 a run whose main thread is stuck in C code, where no signal handler can run.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import signal

@@ -73,8 +73,6 @@ Tools:
     demo/                 a reinforcement learning demo: `python -m zray.demo`
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The core API: get(), put(), wait(), cancel(), kill(), get_actor() and upgrade()."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from functools import partial

@@ -6,8 +6,6 @@ because zray cannot track copies of the bytes. zray.internal.free() releases it.
 of any other pickler is a weak reference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NoReturn
 

@@ -1,7 +1,5 @@
 """Ray's test Cluster, implemented as a wrapper around zray.testing.Cluster."""
 
-from __future__ import annotations
-
 from typing import Any, NoReturn
 
 from zray import testing

@@ -4,8 +4,6 @@ RuntimeContext has no state. Each method looks up its answer, so a single instan
 threads and coroutines.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

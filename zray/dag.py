@@ -4,8 +4,6 @@ Each execute() runs every node once and creates new actors. Graphs are never com
 submits the same ``.remote()`` calls that the program could have made itself.
 """
 
-from __future__ import annotations
-
 import operator
 import warnings
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """The remote and method decorators."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

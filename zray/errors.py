@@ -58,8 +58,6 @@ ZrayError
 └── InternalError               a bug in zray
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from .serialization.exception_fields import (

@@ -4,8 +4,6 @@ Each of Ray's names is an alias of the matching class in zray.errors, so existin
 keep working. A name that has no counterpart raises AttributeError with the reason.
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from zray.errors import (

@@ -1,7 +1,5 @@
 """free(), the counterpart of ray.internal.free()."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """JobConfig, for Ray programs that call ``init(job_config=...)``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """KeyedActors: any number of small actors, addressed by key and created on first use."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os

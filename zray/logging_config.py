@@ -3,8 +3,6 @@
 zray leaves the root logger alone unless the program passes a LoggingConfig to init().
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from dataclasses import asdict, dataclass, field

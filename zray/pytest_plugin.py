@@ -4,8 +4,6 @@ pytest loads this module through the pytest11 entry point in every project that 
 It must therefore import nothing but pytest until a test uses the fixture.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """References to the results of tasks, actor calls and put()."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -1,7 +1,5 @@
 """Remote functions, whose calls run as tasks."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import marshal

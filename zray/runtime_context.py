@@ -1,7 +1,5 @@
 """Re-exports the runtime context under Ray's import path."""
 
-from __future__ import annotations
-
 from zray.context import RuntimeContext, get_runtime_context
 
 __all__ = ["RuntimeContext", "get_runtime_context"]

@@ -3,8 +3,6 @@
 They are validated when they are used (zray/options/runtime_env.py).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray.alias import import_hooks

@@ -1,7 +1,5 @@
 """Queries about the cluster's nodes, resources and GPUs. Results are never cached."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray.client import global_state

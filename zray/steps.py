@@ -1,7 +1,5 @@
 """step(), which journals the outcome of a function (actors/recovery/steps.py)."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

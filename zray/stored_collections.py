@@ -8,8 +8,6 @@ A collection has no rows until a shard saves it (actors/keyed/items.py). Outside
 any, and the cache has all its cells.
 """
 
-from __future__ import annotations
-
 import operator
 import sys
 from collections.abc import (

@@ -1,7 +1,5 @@
 """watch(), which reports the end of an actor, and its result ActorEnd."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Sequence
 from dataclasses import dataclass

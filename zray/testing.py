@@ -5,8 +5,6 @@ over TCP with keys generated for the cluster. They exit with the process that st
 it is killed, and leave no processes, files or keys behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Re-exports ObjectRef under the path that Ray programs use for annotations."""
 
-from __future__ import annotations
-
 from zray.refs import ObjectRef
 
 __all__ = ["ObjectRef"]

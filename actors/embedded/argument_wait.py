@@ -4,8 +4,6 @@ A call is held until its arguments have been fetched. All later calls of the sam
 too, so that they run in order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

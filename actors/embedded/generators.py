@@ -4,8 +4,6 @@ run_call() only registers a generator. Each iteration of the program's loop call
 which takes one item from each ready generator in round-robin order, so other calls run in between.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Container, Iterator

@@ -6,8 +6,6 @@ the process, changes its environment or sys.path, or blocks on a caller. It unpi
 is sent to an object that accepts only plain data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -6,8 +6,6 @@ A timer from a start hook is not stored, because each activation sets it again. 
 is pending, a row marks its key, and every new incarnation of the shard activates the marked keys.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

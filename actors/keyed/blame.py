@@ -1,7 +1,5 @@
 """Records in the journal which call of a shard the next crash counts against."""
 
-from __future__ import annotations
-
 from ..recovery.commits import Commits
 from .run_queue import RunQueue
 from .suspects import Suspects

@@ -39,8 +39,6 @@ A file that no checkpoint names, such as one of format 1, is copied row by row i
 replaces it atomically. A kill during that migration only makes the next open repeat it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

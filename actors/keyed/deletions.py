@@ -4,8 +4,6 @@ A *marker* row commits with the change that makes it necessary, and names the ro
 time. The hub deletes them in slices, because one large deletion would hold up all keys.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from itertools import islice

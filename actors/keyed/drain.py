@@ -6,8 +6,6 @@ turns may need. If open calls outlast that pause, all keys go on with the old co
 pauses again after those calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 from enum import Enum, auto
 

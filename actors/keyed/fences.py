@@ -5,8 +5,6 @@ key that it concerns, while other keys go on. A key passes its fence when its ea
 finished, or when it cannot start one, because a turn that waits may be waiting for that very call.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple

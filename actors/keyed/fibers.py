@@ -12,8 +12,6 @@ Threads would need a lock around all user code, and would break the resources th
 thread, such as an sqlite3 connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator

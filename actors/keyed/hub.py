@@ -1,7 +1,5 @@
 """Schedules callbacks in the main loop of a shard's worker, which may be an asyncio loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools

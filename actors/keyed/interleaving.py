@@ -16,8 +16,6 @@ interleave until the last of those waits ends. The option `interleave` is True t
 open, and False to block in every plain wait.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from enum import Enum, auto

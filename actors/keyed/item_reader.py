@@ -1,7 +1,5 @@
 """Reads the rows of one key's stored collections (zray/stored_collections.py)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cached_property
 from itertools import chain, islice

@@ -14,8 +14,6 @@ stays in the cache.
 A read-only method may wait while its key commits. It reads a snapshot (undo_log.py).
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ All keys share one table, whose functions are synchronous: each calls the method
 the running turn, and drives a coroutine or an async generator in that turn's fiber.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import AsyncGenerator, Callable, Generator

@@ -10,8 +10,6 @@ A turn that has drawn numbers logs the state in which it found them before its f
 runs again, it starts from that state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -8,8 +8,6 @@
   runs again first after a crash, even if its caller is gone.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Set

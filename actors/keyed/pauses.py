@@ -3,8 +3,6 @@
 This is the I/O layer of drain.py and suspects.py.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The rows of a shard that its database lacks (a memtable), and those that its journal lacks."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 

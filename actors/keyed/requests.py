@@ -4,8 +4,6 @@ A concurrent repeat waits in its key's mailbox and then finds the row, so no row
 A turn that is undone leaves none. The rows outlast the deletion of their key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Keys take turns (round robin). Those that only have due timers wait in a queue o
 two queues share the shard's time equally. A live call thus waits for one timer, and not for all.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Reports a turn through the executor interface (methods/executor.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One shard of KeyedActors, as an actor with recovery="state". shard_store.py has its state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 

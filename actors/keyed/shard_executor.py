@@ -15,8 +15,6 @@ A read-only call skips its key's mailbox. It gets a *copy* of the key, with the 
 is never saved. A call without a key is one of zray's own, and runs as in any journaled actor.
 """
 
-from __future__ import annotations
-
 import pickle
 import time
 from collections.abc import Callable, Iterable, Iterator, Set

@@ -5,8 +5,6 @@ checkpoints commit together. They move to the database from time to time, after 
 same rows is on the disk. A checkpoint of cluster version 5 has all recent rows instead.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator
 from threading import RLock, get_ident

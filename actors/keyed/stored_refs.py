@@ -10,8 +10,6 @@ rows to free memory, and come back as new objects. So does a result that has los
 anyway, like that of a fired timer. The reference to a pending timer needs only its id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any

@@ -13,8 +13,6 @@ Release 0.3 stored only digests. The shard converts a digest if the GCS still ha
 otherwise warns at each start.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Sequence

@@ -15,8 +15,6 @@ of those can be the cause.
 The sets have ids above all call ids, so the journal counts their crashes in the same table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 

@@ -6,8 +6,6 @@ for something else must not hold up other timers. So a tick stops counting once 
 finished, and all stop counting if none finishes for a while.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import takewhile
 

@@ -5,8 +5,6 @@ zray's own activates the key and makes the call. Only the earliest due times are
 tick_window.py limits the timers that have fired and not finished.
 """
 
-from __future__ import annotations
-
 import hashlib
 import pickle
 import struct

@@ -1,7 +1,5 @@
 """The records of an active key and of a *turn*: one call of a key, from its start to its commit."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -5,8 +5,6 @@ releases the calls that the method may need: those whose references it still has
 and all earlier ones to the same targets. The turn is then open (open_calls.py) before they leave.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Collection

@@ -9,8 +9,6 @@ RestartPolicy lists, and if it differs from an earlier attempt. Its activation t
 next turn loads the stored state again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Generator

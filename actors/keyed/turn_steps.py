@@ -1,7 +1,5 @@
 """Writes the steps of a key's turn to the rows of its attempts (recovery/steps.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Every wait first releases the held calls whose references the method still has (turn_hooks.py).
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Collection, Container, Iterator

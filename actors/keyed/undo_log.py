@@ -5,8 +5,6 @@ finds its row in the first version with its own number or a higher one. A write 
 beside any number of snapshots.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import OrderedDict, deque
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Finds deadlocks in the wait-for graph of a shard's keys, by graph reduction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

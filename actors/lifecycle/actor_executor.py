@@ -5,8 +5,6 @@ in a shared worker. Threaded and async actors have a Runner. Each actor's Mailbo
 call starts. An exception from user code never ends the worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -15,8 +15,6 @@ An id is forgotten after the node has reported it twice, and after its last call
 The second report follows the calls of workers that were still being killed at the first one.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Set
 from functools import partial

@@ -6,8 +6,6 @@ that check too, the rollback uses rerun_on_blank(), which loads the state only a
 does a new class that has moved its work to __zray_start__.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

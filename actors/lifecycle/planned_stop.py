@@ -10,8 +10,6 @@ the worker's own calls, such as timers, and all calls behind a client's backlog 
 waited for a result in this round. They would start that backlog, because a mailbox keeps its order.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from math import inf

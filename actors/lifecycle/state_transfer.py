@@ -5,8 +5,6 @@ started again. The actor's timers and its unfinished submissions go with it, as 
 So do the numbers of the calls that have run, and callers can therefore resend all unanswered ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from math import inf

@@ -5,8 +5,6 @@ __zray_upgrade_failure__, therefore reaches the incarnation that knows the resul
 threaded actor first comes to rest (methods/quiescence.py).
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

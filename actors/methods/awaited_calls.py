@@ -6,8 +6,6 @@ nothing. It follows only the waits that nothing else can end: no timer, no cance
 task, and no failure of a sibling. Anything that it does not know counts as a wait that will end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import sys

@@ -7,8 +7,6 @@ code could await, but does not, is merely reported, and late. Until then the nod
 provisional report, in case the worker or its job ends first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -4,8 +4,6 @@ An upgrade cannot move them to the fresh process. It stops them, and the new cla
 again: in __zray_start__, or in __init__ if that has started them before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

@@ -4,8 +4,6 @@ A batch is an ActorCall whose `returns` is BATCHED. Executors run it like any ot
 journal logs it as one call, so a replay sees the same batches.
 """
 
-from __future__ import annotations
-
 import inspect
 import pickle
 from collections.abc import Callable, Mapping, Sequence

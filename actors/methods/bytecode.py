@@ -5,8 +5,6 @@ puts exception handlers at the end. So this module splits each instruction into 
 names, orders those by their source lines, and follows the control flow instead of the offsets.
 """
 
-from __future__ import annotations
-
 import dis
 import re
 from collections import Counter, defaultdict

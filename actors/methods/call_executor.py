@@ -5,8 +5,6 @@ includes the iteration of a generator, and use_retry() decides whether another o
 exception goes to the caller, unless it ends the actor.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

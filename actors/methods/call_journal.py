@@ -1,7 +1,5 @@
 """The steps that a journal adds to the path of a call. recovery/recovery.py implements them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 

@@ -12,8 +12,6 @@ The first checkpoint of the new code commits a change. Every step before that ca
 crash at any point leaves the whole state with either the old or the new code.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A method that blocks therefore delays no other group. The main thread only deque
 calls of one group start in order.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

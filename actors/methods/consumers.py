@@ -5,8 +5,6 @@ that calls task_done() is idle if the queue has no unfinished item. Any other is
 waits in get(), or sleeps between two polls. On an unknown version of Python, all work is busy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import queue

@@ -7,8 +7,6 @@ the node kills only this incarnation. A journal forgets the call, so the next in
 state from before it.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import time

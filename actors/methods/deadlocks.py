@@ -3,8 +3,6 @@
 Everything here runs in the I/O thread, because the calls in question hold the others.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

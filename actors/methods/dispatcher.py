@@ -5,8 +5,6 @@ Runner, which gets each call from take(). `Instance.lock` guards the mailbox, an
 while a method runs. The path of every call uses acquire(), which is cheaper than `with`.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque

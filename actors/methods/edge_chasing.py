@@ -10,8 +10,6 @@ Every call in a cycle that has a queue behind it sends probes. Only those of the
 the others, so one call fails for each cycle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, auto
 

@@ -7,8 +7,6 @@ concurrency groups has its own loops (concurrency_groups.py), and an embedding p
 loop. As in Ray, an async actor's synchronous methods run on the loop too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

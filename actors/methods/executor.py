@@ -4,8 +4,6 @@ PlainExecutor, JournaledExecutor and ShardExecutor implement it. Deadlock detect
 detection, activity reports and upgrades use only this interface. No call passes through it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol

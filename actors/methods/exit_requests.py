@@ -4,8 +4,6 @@ This applies only if the method itself calls it. A library such as argparse may 
 and the method may then continue. The call executor ends the actor after the method returns.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from typing import Any, NoReturn

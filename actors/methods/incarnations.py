@@ -8,8 +8,6 @@ control channel, from the caller and from the node. If several threads serve act
 a lock around lookup() and register().
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Generic, Protocol, TypeVar
 

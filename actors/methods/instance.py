@@ -3,8 +3,6 @@
 A call's target is resolved once, to its function, group, generator backlog and retries.
 """
 
-from __future__ import annotations
-
 import inspect
 import pickle
 import threading

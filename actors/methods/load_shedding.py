@@ -20,8 +20,6 @@ The keys of a shard share the durations. A key with a backlog also has its own, 
 estimate counts, because the cheap calls of other keys would outvote its slow ones.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

@@ -25,8 +25,6 @@ A call passes three stages::
 The mailbox has no thread, loop, lock or clock. Its I/O layer is dispatcher.py.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from enum import Enum, auto

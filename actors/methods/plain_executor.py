@@ -1,7 +1,5 @@
 """The Executor of the serial, threaded and async actors that have no journal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from ..actor_call import ActorCall

@@ -9,8 +9,6 @@ The upgrade's call is a barrier in the mailbox, and runs in a thread of its own:
 4. The state is saved, with everything that the background work has received until its end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

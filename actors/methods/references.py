@@ -1,7 +1,5 @@
 """Follows references from running code and from global variables, as a garbage collector does."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -7,8 +7,6 @@
 Any other attribute that cannot be pickled may contain data, so it fails the upgrade.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import queue

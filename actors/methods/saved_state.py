@@ -1,7 +1,5 @@
 """Encodes the state of an actor without a journal, which is about to leave its process."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from zray.refs import ObjectRef

@@ -10,8 +10,6 @@ A thread or an asyncio task that a method has started holds none of these, and m
 the method awaits that task. An await that a timeout or a cancellation may end is no deadlock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
 from threading import get_ident

@@ -8,8 +8,6 @@ Between calls, a watcher thread waits for the loop's descriptors and timers, and
 iteration of the loop as work of the actor. The loop therefore never runs during a checkpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

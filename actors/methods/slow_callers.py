@@ -9,8 +9,6 @@ Each checkpoint repeats the unread replies. A process with a journal therefore h
 limit for *stalled* callers, which have stopped reading altogether.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 

@@ -7,8 +7,6 @@ with a limit above one loses them when they are idle. A thread flushes its resul
 idle.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections import deque

@@ -10,8 +10,6 @@ ways:
   slower machine stalls no timer.
 """
 
-from __future__ import annotations
-
 import time
 
 from zray.host.boot_clock import boot_time, suspended_s

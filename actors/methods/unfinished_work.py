@@ -1,7 +1,5 @@
 """The asyncio tasks that an upgrade must let finish, in an actor of any kind or in a key."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """The class that a journaled actor runs, and the sources that tie its calls to that code."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

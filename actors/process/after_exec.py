@@ -1,7 +1,5 @@
 """Resumes the start of a worker or template that had to exec() a new interpreter."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

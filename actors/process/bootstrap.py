@@ -4,8 +4,6 @@ A worker needs a new interpreter if its runtime_env cannot be applied to a fork
 (runtime_env/activation.py). Its arguments then pass through a file across the exec().
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -5,8 +5,6 @@ user's code: it must not send results or start the next task. The exits are patc
 the worker itself pays nothing.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

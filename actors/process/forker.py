@@ -1,7 +1,5 @@
 """Forks the zygote's workers and templates, as template_table.py decides."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -7,8 +7,6 @@ cannot, because user code may hold the GIL. Only children of the zygote are sign
 those that it has stopped are continued.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -7,8 +7,6 @@ SIGTERM when its worker dies, and SIGKILL after a grace period. Only unreaped ch
 groups are signalled, so a reused pid is never hit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -5,8 +5,6 @@ template forks twice, so that the zygote adopts each worker, and reaps and fence
 Its messages are lists that begin with one of the tags below.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import gc

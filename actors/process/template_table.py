@@ -8,8 +8,6 @@ Workers that differ only in RANK_VARIABLES share a template, unless its imports 
 Any other variable selects another template, because native code could read it unnoticed.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The execution context of a worker process: flushing results, loading code, and exiting."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import signal

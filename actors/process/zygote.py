@@ -5,8 +5,6 @@ whose lease has expired (lease_fencing.py). It exits with its node. It runs no u
 threads and creates no zmq context: a fork would otherwise keep the peers' descriptors open.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import math

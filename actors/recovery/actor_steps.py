@@ -1,7 +1,5 @@
 """Writes the steps of a single actor to its journal. keyed/turn_steps.py does that for a key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Tells a journaled actor which of its pending objects have got an outcome, without a scan."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

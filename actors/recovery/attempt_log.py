@@ -1,7 +1,5 @@
 """Journals the attempts of an actor's calls: the I/O layer of attempts.py."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

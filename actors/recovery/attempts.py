@@ -12,8 +12,6 @@ to one actor may come in any order too: each takes the idempotency key of the ea
 method and arguments, and so gets that call's reply.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import partial

@@ -1,7 +1,5 @@
 """Warns if a method of a "state" actor lacks `may_block=False`, or has it although it waits."""
 
-from __future__ import annotations
-
 from zray.client.core_worker import CoreWorker
 from zray.protocol.method_names import MethodField, name_of
 

@@ -10,8 +10,6 @@ The load of the arguments can block too, so the verdict must precede it. The ana
 takes the classes and functions that their pickles name, and only the call itself loads them.
 """
 
-from __future__ import annotations
-
 import dis
 import gc
 import logging

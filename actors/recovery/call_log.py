@@ -1,7 +1,5 @@
 """Writes the calls of an actor to its journal before they run (pessimistic message logging)."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from sys import modules

@@ -17,8 +17,6 @@ key, because the attempt has taken another path through its code.
 The table journals the claims with its entries, and this index is derived from them.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
 from enum import Enum, auto

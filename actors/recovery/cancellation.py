@@ -8,8 +8,6 @@ A method that has called a journaled actor or begun a step *outlives its caller*
 cancellation, which is a deadline or the caller's departure, then stops neither it nor its work.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from functools import cache

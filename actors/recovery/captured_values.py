@@ -4,8 +4,6 @@ They may differ between two runs of the same source: a setting may come from an 
 a module that the worker never imports.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from types import CodeType, FunctionType

@@ -14,8 +14,6 @@ every call. So the journal's start moves, and the preamble is written again, onl
 data has built up.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

@@ -1,7 +1,5 @@
 """Checksums of results, with which a replay detects that it has diverged."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

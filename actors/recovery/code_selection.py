@@ -10,8 +10,6 @@ need the stored code only if the sources or the captured globals differ. check_s
 once the state is loaded.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import TYPE_CHECKING
 

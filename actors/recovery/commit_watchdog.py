@@ -9,8 +9,6 @@ The actor's thread owns the journal and the content of the next checkpoint. It *
 call runs, and *reclaims* them before it changes any. The watchdog commits only during a loan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from threading import RLock, Thread

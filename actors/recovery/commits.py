@@ -25,8 +25,6 @@ memory that outlives the worker, and no other code of a worker writes them. Jour
 TurnRunner report the calls, and checkpointer.py is the I/O layer.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager

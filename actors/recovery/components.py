@@ -1,7 +1,5 @@
 """Assembles the parts that journal one incarnation of an actor."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -5,8 +5,6 @@ and outgoing calls go into its own journal. A call that blocks lets other actors
 active again before it resumes.
 """
 
-from __future__ import annotations
-
 import resource
 import threading
 from collections import OrderedDict

@@ -15,8 +15,6 @@ The journal has the table up to some call, and a replay rebuilds the later entri
 need no record of their own.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache

@@ -6,8 +6,6 @@ stored result is then copied into a new object for the new caller. Entries with 
 share one object (content addressing).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Any

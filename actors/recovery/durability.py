@@ -5,8 +5,6 @@ DurabilityError, and its files hold the state behind every reply that has left. 
 replica restarts instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

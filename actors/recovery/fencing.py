@@ -5,8 +5,6 @@ read it, and a resumed actor continues from there. A replica may lack the latest
 offset of an actor id never falls, and its incarnation grows.
 """
 
-from __future__ import annotations
-
 import threading
 
 from zray.journal.journal import Journal

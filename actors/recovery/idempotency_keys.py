@@ -16,8 +16,6 @@ are a hash of that key. The calls inside each step have lanes of their own. So h
 generators, above all others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from zlib import crc32

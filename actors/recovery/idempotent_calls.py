@@ -9,8 +9,6 @@ result, so a submitter on another node must first send a *receipt*. The request 
 carry all the state. If one is lost, the actor keeps the calls until the retry or the origin ends.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ A checkpoint must follow such a call before its reply leaves. The common interac
 instead (interaction_log.py), and do not count here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from sys import modules

@@ -3,8 +3,6 @@
 This module is the per-call path, so it inlines a few methods of the other parts.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from functools import partial

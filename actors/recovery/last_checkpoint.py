@@ -4,8 +4,6 @@ Its calls have changed nothing, so they are answered without a write (commits.py
 the bytes of the state and the actor's outputs. It never uses a method's name or its earlier runs.
 """
 
-from __future__ import annotations
-
 import os
 from typing import NamedTuple
 

@@ -17,8 +17,6 @@ PENDING row thus has the result. A row is written once and may become outdated, 
 argument resolves. A restart then does what it would have done after the row's first checkpoint.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from itertools import filterfalse

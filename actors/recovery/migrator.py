@@ -5,8 +5,6 @@ the current format. Only the calls that the old journal has begun keep a trace o
 must repeat their own calls in the old form (zray/compat/legacy_calls.py).
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Generator
 from contextlib import closing, contextmanager

@@ -7,8 +7,6 @@ them again, under new ids.
 An object that has no value yet is left out. After a resume, its reference raises a typed error.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from threading import get_ident

@@ -1,7 +1,5 @@
 """Journals the calls that an actor sends to journaled actors: the I/O layer of sent_calls.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

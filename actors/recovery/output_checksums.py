@@ -3,8 +3,6 @@
 All attempts of a call use the kind of checksum with which the first one has begun.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from threading import get_ident

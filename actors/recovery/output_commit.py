@@ -18,8 +18,6 @@ A backup also holds all messages at the SyncGate for a moment, and all RPCs at H
 Without either option, an output leaves with the worker's next flush.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

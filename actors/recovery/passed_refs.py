@@ -8,8 +8,6 @@ The journal gets the fingerprint of such a value when it is passed, or else afte
 that follows its arrival. A reference that the method has dropped by then needs none.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest

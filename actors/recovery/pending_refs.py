@@ -10,8 +10,6 @@ their references raise OwnerDiedError too. An actor that resumes in another run 
 watches, its calls to journaled actors, and the tasks that compute the arguments of those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import filterfalse
 from typing import Any, NamedTuple

@@ -7,8 +7,6 @@ other than the actor's are unaffected. After its recorded values, a monotonic cl
 last of them, even in another boot (attempts.py).
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -33,8 +33,6 @@ three incarnations in a row, if the journal is damaged, or if a call needed a ch
 state could not be pickled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Sequence, Set

@@ -20,8 +20,6 @@ If they have died with their sender, the call has not happened, and the sender's
 actor then refuses the later calls of that attempt too, so that the retry keeps their order.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Decides how long a journaled actor keeps its replies, and serves the recovered ones."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Set
 

@@ -12,8 +12,6 @@ code_selection.py decides whether the stored code must run first, and migrator.p
 of an earlier format.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Generator

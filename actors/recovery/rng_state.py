@@ -3,8 +3,6 @@
 A generator counts from the time at which its module is imported.
 """
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections.abc import Callable

@@ -10,8 +10,6 @@ So a call passes through these states:
     settled     the journal's replica, if any, has that too; the receiver may forget the call
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The interface to a journaled actor's state, which is its instance or the rows of a shard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

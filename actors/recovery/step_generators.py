@@ -8,8 +8,6 @@ A method that stops early ends the step with the items so far. The garbage colle
 the middle of zray's own code, so that entry is only queued. It precedes the method's next output.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from abc import ABC, abstractmethod

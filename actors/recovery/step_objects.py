@@ -7,8 +7,6 @@ unless it has a *rival*: an instance of its class with a recorded trait that it 
 are the instances that the actor or a global leads to, and those of the attempt's other steps.
 """
 
-from __future__ import annotations
-
 import marshal
 import re
 import weakref

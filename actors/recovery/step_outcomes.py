@@ -1,7 +1,5 @@
 """Encodes the result or the exception of a step, and delivers it to a repeat."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Iterable

@@ -8,8 +8,6 @@ if the outcome itself accounts for its whole reference count. The same holds if 
 accounts for the rest.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque

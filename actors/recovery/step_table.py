@@ -10,8 +10,6 @@ with its End, so a step that runs again first discards them with a RETRIED entry
 An entry of format 1 ends before its field `format`, and release 0.5 reads no other.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, product

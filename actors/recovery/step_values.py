@@ -1,7 +1,5 @@
 """The inputs that identify a step, their parts, and the attributes that it must not set."""
 
-from __future__ import annotations
-
 import gc
 import pickle
 import random

@@ -8,8 +8,6 @@ Nothing that the function reads is recorded. Its calls to journaled actors have 
 sequences, because a repeat that skips the step does not make them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import types

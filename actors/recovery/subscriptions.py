@@ -5,8 +5,6 @@ Callers write the index in the GCS themselves, and queue each change for this si
 id, and only the rows that are missing.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import defaultdict

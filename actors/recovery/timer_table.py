@@ -10,8 +10,6 @@ The journal has due times on the actor's own clock (actors/methods/timer_clock.p
 came due while its actor was down fires once, at the restart.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence

@@ -4,8 +4,6 @@ By default, work without a GPU sees none. Programs may use other kinds of device
 them, so work that holds none of such a kind gets that variable's original value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, MutableMapping, Sequence
 
 from zray.protocol.accelerators import NOSET_PREFIX, OVERRIDE_ON_ZERO, VENDORS, devices_of

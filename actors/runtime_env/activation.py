@@ -6,8 +6,6 @@ exec(), which takes 0.3 s. A failed setup never kills the worker: its tasks and 
 error.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import json

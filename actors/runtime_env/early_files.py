@@ -3,8 +3,6 @@
 A worker connects only after its last exec(), so a child process downloads them as a driver.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

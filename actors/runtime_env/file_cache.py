@@ -4,8 +4,6 @@ A worker holds a shared flock() on each directory that it uses, which the kernel
 the process ends. The zygote removes the directories that are not locked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import glob

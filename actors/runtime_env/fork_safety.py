@@ -1,7 +1,5 @@
 """Checks whether a process can still fork after an import, and reseeds generators after a fork."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import gc

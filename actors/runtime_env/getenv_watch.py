@@ -6,8 +6,6 @@ within the first page. The kernel therefore maps the second page only after a lo
 variable, or after a copy of the environment, which exec() makes in a child of vfork().
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

@@ -9,8 +9,6 @@ Whatever a snapshot lacks is looked up on this machine, with a warning that name
 runtime_env's own directories and packages take precedence, and get no warning.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import pkgutil

@@ -5,8 +5,6 @@ top of the node's own packages, which it never changes. A lock makes other worke
 installs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

@@ -1,7 +1,5 @@
 """Imports the modules of `preload`, and drops them if they are not those that a job would load."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -8,8 +8,6 @@ worker then copies the probe's process attributes and executes the probe's inter
 stays alive with the worker, because a wrapper may delete its environment when its child exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Fetches the snapshots of a job's modules into the node's file cache, and mounts them."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

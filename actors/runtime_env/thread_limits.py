@@ -4,8 +4,6 @@ Libraries that are loaded later read OMP_NUM_THREADS. Those that are already loa
 a template or an earlier task, are set directly. A value that the user has set is never overridden.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -5,8 +5,6 @@ inside an event loop or a lock. But a blocked process uses no CPU, so a thread s
 for as long as any result is awaited. A wait shorter than FIRST_SAMPLE_S only sets a flag.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ backoff. A wait in zray.get() is woken by a message, and raises at a point where
 consistent.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -3,8 +3,6 @@
 If an item takes long, the I/O thread sends the finished results and unclaims the remaining items.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 An exception from user code becomes an outcome or a retry. Only sys.exit() ends the worker.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

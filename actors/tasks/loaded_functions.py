@@ -5,8 +5,6 @@ each call, so the worker asks its node about the older ones, and unloads those t
 have dropped. It asks whenever their number or size has grown by half.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ If one task's arguments are on another node, those of the next few probably are 
 requested at the lowest priority, and released after their task has run or has been stolen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from zray.client.core_worker import CoreWorker

@@ -6,8 +6,6 @@ undo action first, so a task that changes nothing costs nothing. Changes made by
 code, or by an actor, are kept.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import functools

@@ -5,8 +5,6 @@ at growing intervals and returns whatever has arrived. Tasks from the node are n
 the node steals those itself (STEAL_REQUEST).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ that unstarted tasks remain available for work stealing. A task that was cancell
 never runs.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

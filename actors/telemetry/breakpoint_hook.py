@@ -3,8 +3,6 @@
 A worker has no terminal. If PYTHONBREAKPOINT is set, Python's own hook is used.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

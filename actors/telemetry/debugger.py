@@ -4,8 +4,6 @@ It listens on a socket in the node's directory, which only this user can access,
 attach, and waits. The program continues if the client detaches.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

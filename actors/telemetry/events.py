@@ -5,8 +5,6 @@ when the node requests them, and when the worker exits. Recording never blocks a
 not fit are dropped, but still counted, so the totals are exact. An idle worker sets no timer.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

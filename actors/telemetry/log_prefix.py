@@ -5,8 +5,6 @@ the name of the task that started it. The node strips the prefix again. The outp
 is suppressed, because it has already been shown.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import sys

@@ -4,8 +4,6 @@ The process is sampled only after a long run, because a sample costs as much as 
 quick task only adds to a total, which is subtracted from the next sample.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ for a queued call if that call's code reaches the primitive and names an operati
 and no other thread, task, timer or callback reaches the primitive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import gc

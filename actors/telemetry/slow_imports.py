@@ -4,8 +4,6 @@ A finder notes the start of each outermost import, and the I/O thread looks agai
 Wrapping the import instead would add frames to every traceback and warning.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -4,8 +4,6 @@ The information is read on request from the executions, mailboxes and queues. Th
 code or waits for a thread that does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import reprlib
 import time

@@ -9,8 +9,6 @@ The worker also reports by itself the stalls that may be deadlocks, which the no
 finds the methods that run on long after their deadlines.
 """
 
-from __future__ import annotations
-
 import logging
 import reprlib
 import time

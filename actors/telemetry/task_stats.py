@@ -4,8 +4,6 @@ A successful run costs nothing here, because totals are computed when events are
 recorded whether or not its caller retrieves it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from threading import Lock

@@ -4,8 +4,6 @@ An item has *options*, and can go on if all items of one option can. It has none
 waits for anything unknown. A timeout is no option: it would end the wait without its result.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import cached_property

@@ -4,8 +4,6 @@ Each error names the actor, gives the cause and says what to do. It is an ActorD
 actor is permanently dead, and an ActorUnavailableError if the actor is restarting.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from zray import errors

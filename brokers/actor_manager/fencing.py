@@ -6,8 +6,6 @@ the worker has certainly stopped: either its node has said so, or the last lease
 granted has expired. leases.py explains why that is sufficient.
 """
 
-from __future__ import annotations
-
 import math
 
 from msgspec import Struct

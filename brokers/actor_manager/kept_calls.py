@@ -11,8 +11,6 @@ call that may have started needs a retry left. Every call that the keeper gives 
 A worker gets one message at a time, so a busy worker or a slow link holds no large backlog.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 

@@ -4,8 +4,6 @@ The creation fails if only ephemeral nodes fit the actor. If no node fits it yet
 placement group, Revival.may_start() checks the node that it gets.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from zray.errors import DurabilityError

@@ -5,8 +5,6 @@ writes the expiry times into the shared lease table. The zygote reads that table
 workers whose lease has expired.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

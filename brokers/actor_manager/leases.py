@@ -30,8 +30,6 @@ may run twice anyway. Neither are processes that an actor has started itself, no
 program serves in its own process.
 """
 
-from __future__ import annotations
-
 from typing import Never
 
 from zray.errors import RemoteProtocolError

@@ -40,8 +40,6 @@ its successor takes over the actors that are to outlive it (spec_replication.py)
 The manager is a pure state machine. brokers/handlers/commands.py carries out its ``commands``.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import OrderedDict

@@ -8,8 +8,6 @@ The node polls with QUIESCE, which also renews the worker's hold on its calls. I
 hold expires and the actors serve again.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

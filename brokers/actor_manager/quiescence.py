@@ -10,8 +10,6 @@ this round was. Under a steady load, the pause thus grows until the calls fit in
 The workers are quiescent if all are idle in a round that has admitted nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from zray.protocol.ids import ProcessId

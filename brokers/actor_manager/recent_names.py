@@ -1,7 +1,5 @@
 """Remembers the latest named actors of this node, to explain why get_actor() finds none."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 

@@ -5,8 +5,6 @@ query travels on the peer link, so it arrives after this node's earlier referenc
 owner node replies once no termination is in progress (termination.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ restart_policy has not asked for pauses, so it backs off only in a crash loop: i
 with a deliberate kill, and with an incarnation that has started a new call.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import deque

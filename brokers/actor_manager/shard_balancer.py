@@ -10,8 +10,6 @@ move thus lowers the sums of the squared counts, in lexicographic order, so shar
 If a shard does not arrive at its target, its set never tries that node again.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterator

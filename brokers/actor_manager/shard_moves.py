@@ -5,8 +5,6 @@ with the lowest id among those that accept work, and shard_balancer.py makes its
 is postponed if the shard's running calls do not finish soon.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Each kind of actor gets a few workers, which are filled round robin. Actors with
 share a worker with actors that have none, and they restart on the node that has their journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec import Struct

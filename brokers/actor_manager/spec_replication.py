@@ -6,8 +6,6 @@ change the owner node sends the actor's spec, incarnation, worker and journal lo
 successor takes the actors over from these replicas (brokers/failover/actors.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Never
 

@@ -8,8 +8,6 @@ If only this node lacks a link to the executing node, its callers get no endpoin
 back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial

@@ -5,8 +5,6 @@ incarnation has stopped and, if the actor is dead, until its death is recorded: 
 frees its name, or else at the successor that would restart it. Every wait has a timeout.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from zray.errors import ActorUnavailableError

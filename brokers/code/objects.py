@@ -4,8 +4,6 @@ Only a pickle can name code, so the search skips the buffers of arrays. It reads
 between which the node does other work and an object may be spilled, restored or freed.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import AsyncIterator
 

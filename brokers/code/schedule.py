@@ -1,7 +1,5 @@
 """Decides when a cycle of the code collector runs, and which entries it examines."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from zray.protocol import knobs

@@ -6,8 +6,6 @@ its own remote leases. The other orphans are killed. If a named worker is alread
 successor receives an ordinary WORKER_DIED.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -7,8 +7,6 @@ stopped (brokers/actor_manager/fencing.py). At that time it also frees the names
 actors that it does not know.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ An id names the node on which it was created, so the GCS must keep a dead node's
 long as an object or an actor has such an id. Only the successor knows that.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

@@ -8,8 +8,6 @@ it, so neither the first location nor a new successor delays a reply.
 The end of an actor waits for the same kind of acknowledgement, as a *barrier*.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

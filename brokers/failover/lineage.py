@@ -6,8 +6,6 @@ then treated as if it had been submitted here: its inputs are pinned, and its re
 this node's lineage. brokers/objects/reconstruction.py decides when it runs.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

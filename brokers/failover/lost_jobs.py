@@ -5,8 +5,6 @@ The node of the GCS leader, or a standalone node, therefore compares the jobs' r
 the supervisors' names. A child process creates the new supervisors, because only a driver can.
 """
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -5,8 +5,6 @@ brokers/objects/reconstruction.py decides to reconstruct the object, it reads th
 resubmits the task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING

@@ -9,8 +9,6 @@ catalog, keeps a manifest beside its copies, deletes the obsolete ones, and clai
 lost actor if its own copy is usable (revival_policy.py, journal_claims.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

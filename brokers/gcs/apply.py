@@ -5,8 +5,6 @@ them, and its caller performs the writes. Handlers are deterministic: the time c
 command, and they use no randomness and keep no state between commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

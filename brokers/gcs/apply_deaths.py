@@ -6,8 +6,6 @@ committed first, together with a row that records the remaining work, so that th
 resume it.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 from msgspec import Struct

@@ -7,8 +7,6 @@ next one, so the GCS keeps no state between parts and a new leader can continue.
 A backup omits the Raft configuration and the authorized keys, which belong to the running cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import groupby
 

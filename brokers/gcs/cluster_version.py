@@ -10,8 +10,6 @@ Invariants:
 - Every living node can use the version, because JOIN and RAISE_VERSION both check that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

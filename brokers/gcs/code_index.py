@@ -7,8 +7,6 @@ Every upload, also that of an entry that exists, gives the entry a new stamp. A 
 stamp that the collector has seen, so it spares an entry that a process has uploaded again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ no proof, because a firewall can refuse them too, so the node's actors are repla
 have certainly stopped. They stop long before the lease expires, to keep that wait short.
 """
 
-from __future__ import annotations
-
 from zray.protocol.limits import NODE_LEASE_S_MIN
 
 _FENCING_TIMES_PER_LEASE = 6

@@ -7,8 +7,6 @@ The row of a dead node is the only record of its successor, so it stays until th
 released it (brokers/failover/inheritance.py).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from zray.protocol import knobs

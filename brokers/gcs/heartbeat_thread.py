@@ -9,8 +9,6 @@ at once. If the main thread hangs in anything other than disk I/O, the thread st
 because a new GCS process would then do better.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

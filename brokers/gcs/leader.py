@@ -38,8 +38,6 @@ No message is queued for a slow peer: clients repeat their requests, and watcher
 history. This module does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace

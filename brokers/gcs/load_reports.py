@@ -7,8 +7,6 @@ hundredths of a second, a thousand within seconds. Reports are opaque here, and 
 for a slow subscriber.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from zray.protocol import knobs

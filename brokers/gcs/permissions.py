@@ -10,8 +10,6 @@ process may change them. A forbidden command is replaced by REFUSED, which uses 
 number and returns an error, so the session continues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from zray.errors import RemoteProtocolError

@@ -14,8 +14,6 @@ Each proxied client has a flow control window. send() refuses frames beyond it (
 slow watcher keeps its position in the history and neither process builds a queue for it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Protocol
 

@@ -16,8 +16,6 @@ This module also sends and installs snapshots, and promotes and demotes members.
 and reads no clock.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any

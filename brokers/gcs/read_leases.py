@@ -10,8 +10,6 @@ it. A barrier therefore waits only for earlier grants, and never for longer than
 leader does not know the grants of its predecessor, so it assumes that every living node has one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 

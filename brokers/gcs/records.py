@@ -3,8 +3,6 @@
 Times are in seconds on the clock of the process that wrote the record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Self, cast
 

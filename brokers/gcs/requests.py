@@ -6,8 +6,6 @@ slow peer never delays another peer's requests. Requests beyond the size limit a
 their sessions retransmit them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from zray.protocol import knobs

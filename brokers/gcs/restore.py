@@ -10,8 +10,6 @@ snapshot.
 caller (zray/cli/backup.py) must make sure that the old cluster is really gone.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

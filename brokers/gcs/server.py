@@ -11,8 +11,6 @@ The endpoint is reachable only from this machine. The local node proxies the fra
 and identifies their senders, so the cluster has only one kind of port to protect.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import logging

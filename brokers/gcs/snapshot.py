@@ -6,8 +6,6 @@ Applied to the chunks, they give the tables as of one log entry. The follower re
 only then, atomically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Protocol
 

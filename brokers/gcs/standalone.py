@@ -4,8 +4,6 @@ The handlers are those of the GCS (apply.py). The fields are not validated, beca
 them itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

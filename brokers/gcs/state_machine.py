@@ -30,8 +30,6 @@ Invariants:
 - A batch has at most one change of the Raft configuration.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Sequence

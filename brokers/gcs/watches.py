@@ -9,8 +9,6 @@ No change is lost unnoticed. Each message names the revision that it follows, wh
 Each heartbeat reply repeats the watcher's positions, which reveals the loss of the last message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ Every node watches the row. An operator changes the keys in an authority's direc
 node creates the row, and makes the voters' nodes authorities.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from typing import Any

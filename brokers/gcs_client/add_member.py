@@ -5,8 +5,6 @@ provided that it was started as a voter or was one before. The process joins as 
 leader decides when to promote it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Operators name nodes, whereas the GCS knows voter ids, so this module matches th
 does not check whether a change is safe: the leader refuses one that would lose the quorum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

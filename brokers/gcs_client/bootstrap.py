@@ -8,8 +8,6 @@ A report stays valid, because no other node can create the cluster in the meanti
 In every other case a voter without tables waits for a leader, which adds it under a new voter id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -7,8 +7,6 @@ closes or the leader changes, the node dials the head at once and retransmits.
 Updates of the GCS's node table go to brokers/peers/membership.py, which decides on the members.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

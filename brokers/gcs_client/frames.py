@@ -4,8 +4,6 @@ A link also carries urgent messages, so it limits the size of each. A value of t
 can exceed that limit. Each fragment carries its offset and the size of its frame.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from zray.errors import RemoteProtocolError

@@ -5,8 +5,6 @@ node does not reply. Code that a local worker defines is sent to the job's owner
 itself is stored in brokers/lineage/local_tables.py.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Container

@@ -5,8 +5,6 @@ term wins, whichever node sent it. Only the leader's own node is believed if it 
 is no leader, because any other node may merely be partitioned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 

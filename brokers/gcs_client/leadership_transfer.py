@@ -6,8 +6,6 @@ available than three with one down. A node that merely restarts keeps its vote. 
 the node by at most _TIMEOUT_S.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

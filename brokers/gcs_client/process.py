@@ -9,8 +9,6 @@ socket. Importing can take seconds on a busy machine, and leases would expire me
 event loop never blocks on a process that is exiting.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

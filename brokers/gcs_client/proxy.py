@@ -12,8 +12,6 @@ A guest is a node that completed the handshake but is not a member, usually beca
 dead. It may still reach the GCS, which tells it that it is fenced.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ small ones go between the fragments. Queues are bounded, because Raft retransmit
 closes, the GCS process is notified at once, so that it can start an election early.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence

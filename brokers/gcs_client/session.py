@@ -9,8 +9,6 @@ The session also sends the heartbeats that renew the node's lease, and maintains
 never blocks, opens no socket and reads no clock. Every request ends in a reply or an error.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from functools import partial

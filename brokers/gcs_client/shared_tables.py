@@ -5,8 +5,6 @@ tables.py implements the interface for a cluster. Neither decides whether an act
 the actor's owner node does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -5,8 +5,6 @@ While a change is in flight, the GCS might name either the old or the new node, 
 on neither.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from zray.errors import GcsError, GcsUnavailableError

@@ -9,8 +9,6 @@ whether that actor is alive. A lookup therefore also asks the owner node, and wa
 is reachable. Every request gets exactly one reply, which may be an error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -8,8 +8,6 @@ A topic's log is no longer than the topic has rows. A reader that is further beh
 which costs no more than the changes would.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import takewhile
 from typing import NamedTuple

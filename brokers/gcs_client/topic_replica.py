@@ -4,8 +4,6 @@ The first read starts the replica, and a long time without reads ends it. gcs/re
 describes the protocol. Its messages are soft state, so this side repeats them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

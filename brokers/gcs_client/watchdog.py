@@ -5,8 +5,6 @@ expires. It doubles with each replacement, so that a process that is slow for a 
 commit, a busy machine) can finish. A stall of the node itself does not count as silence.
 """
 
-from __future__ import annotations
-
 from zray.protocol import knobs
 
 STOPPED = ("T", "t")

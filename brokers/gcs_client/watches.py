@@ -6,8 +6,6 @@ has compacted those changes, the range is read again. The session detects the lo
 message with positions(). Each change is delivered once, in the GCS's order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -15,8 +15,6 @@ The node of the GCS leader collects the GCS's table, and a standalone node its o
 node's own table is a cache, from which the node deletes what the GCS has deleted.
 """
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any

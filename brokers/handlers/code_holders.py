@@ -8,8 +8,6 @@ however, so the node searches its objects and its kept arguments, and asks each 
 search the pickles that it holds (zray/client/code_holders.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 One command may produce others, so perform_all() repeats until all three lists are empty.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

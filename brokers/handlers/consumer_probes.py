@@ -5,8 +5,6 @@ and a probe may be lost. A live consumer causes no reply. If only a link has end
 fails or repeats its call, and so never takes the stopped generator for a finished one.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from zray.protocol import messages, peer_messages

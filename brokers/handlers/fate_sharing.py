@@ -5,8 +5,6 @@ any node, so each node watches the owners of its own work. A watch follows the o
 failover of its node, and also reports an owner that had died before the watch began.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from zray.protocol.ids import ActorId

@@ -4,8 +4,6 @@ A node keeps the calls of its own processes. The node of a remote driver ends wi
 it passes the calls on to the node that runs their actor, which first copies their arguments.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

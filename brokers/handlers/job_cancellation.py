@@ -4,8 +4,6 @@ The driver's node signals the driver, as the supervisor of a detached job does. 
 ends as after any exit. A cancellation is idempotent, and the command repeats it until the job ends.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -5,8 +5,6 @@ start from nothing, and a lookup should not report the actor as missing if it is
 Both wait for a bounded time.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

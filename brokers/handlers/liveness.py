@@ -5,8 +5,6 @@ hold it. After that, any node may keep the calls of the process, or may have tak
 so all nodes are asked. A node that does not answer may hold anything: a partition is no death.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING

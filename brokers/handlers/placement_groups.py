@@ -5,8 +5,6 @@ node's reservations, and ends the work in removed groups. All state that must ou
 the table (table.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator
 from functools import partial
 from itertools import islice

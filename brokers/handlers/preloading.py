@@ -1,7 +1,5 @@
 """The node's part of `preload`: it has the zygote start templates, and handles their reports."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Any
 

@@ -5,8 +5,6 @@ handles its last RPCs, frees its local resources and calls announce_death(), whi
 state machines and the other processes. A remote worker needs only announce_death().
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

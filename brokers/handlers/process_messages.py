@@ -3,8 +3,6 @@
 Each handler takes the node, the sending process, the payloads, and its message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 A handler takes the node, the calling process and its RPC.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Fails whatever a process waits for after the node has refused one of its messages."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from zray.errors import RemoteProtocolError

@@ -4,8 +4,6 @@ It sends and receives worker requests and their replies, forwards the reports of
 their requesters, and produces this node's load reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 

@@ -16,8 +16,6 @@ A hold is a lease, so it ends without the coordinator. The cut fails if a lease 
 step 3, or if a node that was never held has joined. No step compares the clocks of two nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 

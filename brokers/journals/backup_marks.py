@@ -3,8 +3,6 @@
 This is the I/O layer of backup_cut.py. The methods raise ClusterError, OSError or DamagedFileError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

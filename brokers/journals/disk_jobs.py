@@ -1,7 +1,5 @@
 """Runs slow disk operations in a thread, and reports their results in the node's event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

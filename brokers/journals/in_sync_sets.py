@@ -6,8 +6,6 @@ configuration master, here the journal catalog, has recorded that set. The actor
 only writer of its record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

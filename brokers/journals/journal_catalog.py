@@ -4,8 +4,6 @@
 only after read(), which is linearizable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

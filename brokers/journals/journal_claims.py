@@ -10,8 +10,6 @@ A claim has these steps, and gives the name up again if one fails:
 4. Create the actor. The journal keeps its old name until the catalog shows that as obsolete.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 from functools import partial

@@ -6,8 +6,6 @@ worker, the owner node replicates its own copy to its successor. journal_replica
 bytes. `zray-node drain`, `stop` and `status` read the number of copies from here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -8,8 +8,6 @@ actor is dead.
 An unreachable owner node is never a reason to delete a journal, which may be the last copy.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from zray.errors import ActorUnavailableError

@@ -5,8 +5,6 @@ has every released reply, so a restart from it is as exact as a failover. The co
 it is sent (zray/journal/journal_copy.py), and replaces the local files only once it is complete.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

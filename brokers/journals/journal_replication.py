@@ -18,8 +18,6 @@ A replica that turns out to be damaged is sent again from its beginning. If the 
 damaged, the actor restarts from the replica (journal_repair.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -6,8 +6,6 @@ the node has changed clusters, or the GCS was lost or restored. A foreign copy i
 automatically, and revives its actor only if it cannot have a newer replica.
 """
 
-from __future__ import annotations
-
 import pickletools
 from collections.abc import Iterable, Mapping
 from enum import Enum, auto

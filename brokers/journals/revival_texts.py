@@ -1,7 +1,5 @@
 """The sentences with which errors, the log and `zray-node status` explain a missing actor."""
 
-from __future__ import annotations
-
 from zray.protocol.journal_records import ENDED, Holder, JournalRecord
 
 from .revival_policy import Present, absent_holders, usable_nodes

@@ -12,8 +12,6 @@ A snapshot of the GCS takes the catalog back too. The manifests of the other nod
 (revival_policy.is_ahead).
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The index is built in small steps and holds only positions. A record is read whe
 task arguments do not stay in memory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from typing import Any, Protocol

@@ -10,8 +10,6 @@ can't evict another job's lineage, and ended jobs cost nothing. Each record is a
     ["value", object, outcome]           a shared object's small value, or REMOTE and its attempt id
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ events are written in batches, so no task waits for the disk. If the disk is ful
 continues in memory, except that it refuses writes to the key-value table.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

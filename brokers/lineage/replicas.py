@@ -9,8 +9,6 @@ This module also drives the lineage barrier (brokers/peers/lineage_barrier.py), 
 process's messages until the lineage of the references in them is replicated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import shutil

@@ -5,8 +5,6 @@ backup that could not store a message is retried after a delay, or replaced. The
 ledgers of Apache BookKeeper: one writer, f + 1 copies, and fencing by epoch.
 """
 
-from __future__ import annotations
-
 from zlib import crc32
 
 from msgspec import Struct

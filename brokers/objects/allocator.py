@@ -7,8 +7,6 @@ coalescing allocator when it cannot serve a request. Untouched memory is used la
 touch costs ten times as much as a reuse.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from zray.protocol import knobs

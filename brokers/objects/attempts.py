@@ -23,8 +23,6 @@ names only the object. If the owner dies, the owner node accepts the latest atte
 reconstruction.py decides about the values of a reconstruction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ source that this node cannot reach yet. The pull then waits for a limited time i
 the object as lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from zray.protocol.ids import NodeId, ObjectId

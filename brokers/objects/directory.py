@@ -36,8 +36,6 @@ the owner node dies, its successor rebuilds the entries (ownership.py).
 The directory is a pure state machine. It appends to ``commands``, and the node performs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

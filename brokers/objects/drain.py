@@ -6,8 +6,6 @@ releases the primary copy, so the object is referenced at every moment. The obje
 draining node itself owns go to its successor instead (ownership_transfer.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

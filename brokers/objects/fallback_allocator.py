@@ -3,8 +3,6 @@
 The extents are few and large, so first fit is fast enough, and it keeps the file short.
 """
 
-from __future__ import annotations
-
 from zray.protocol.outcome import ON_DISK
 
 from .allocator import Extent

@@ -13,8 +13,6 @@ has no free extent, the object is pulled as usual. Values thus delay control mes
 milliseconds at most.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

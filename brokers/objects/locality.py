@@ -3,8 +3,6 @@
 The scheduler uses them to estimate how long each node would need to fetch the missing inputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from zray.protocol.ids import NodeId, ObjectId

@@ -6,8 +6,6 @@ therefore sends each owner the list of those results, and the owner releases the
 received. The node cannot release them itself, because the worker's report may still be in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from zray.protocol.ids import NodeId, ObjectId, ProcessId, node_of, owner_of

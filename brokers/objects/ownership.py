@@ -10,8 +10,6 @@ reports (begin_failover(), on_report()). It frees nothing, and declares nothing 
 finish_failover(). The GCS chooses the successor, and ownership_transfer.py exchanges the messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING
 

@@ -11,8 +11,6 @@ successor may need them. A draining node replicates its objects to its successor
 ownership.py applies each step to the directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

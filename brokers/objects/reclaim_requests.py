@@ -4,8 +4,6 @@ In each round, the store asks clients for their idle extents, and asks them to u
 that they no longer use. Once all have replied, an allocation gains nothing by waiting longer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from zray.protocol.ids import ObjectId, ProcessId

@@ -39,8 +39,6 @@ owner node dies, its successor reloads the lineage from its replica of the log (
 This module is a pure state machine: the node reads the log and runs the tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 

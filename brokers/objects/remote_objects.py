@@ -5,8 +5,6 @@ thread's events to the directory and the store. It also tells the borrow barrier
 and its acknowledgement (brokers/peers/borrow_barrier.py).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections import Counter, defaultdict, deque

@@ -7,8 +7,6 @@ all replicas are acknowledged, the Replicated command informs the worker. An obj
 until its last reference is released, so a lost replica is replaced.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING

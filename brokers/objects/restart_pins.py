@@ -13,8 +13,6 @@ node acknowledges them: it reports the actor as dead, or as placed elsewhere. Th
 the owner node's own pins through the borrow barrier.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from zray.protocol import knobs, messages

@@ -4,8 +4,6 @@ The owner has received the value in a reply (zray/session/eager_results.py). In 
 ordinary object: workers map it, other nodes pull it, and the node can spill it.
 """
 
-from __future__ import annotations
-
 from zray.protocol import outcome
 from zray.protocol.ids import ObjectId
 

@@ -6,8 +6,6 @@ The directory belongs to one run of one node: leftovers are deleted at startup, 
 close(). Copies and checksums release the GIL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -3,8 +3,6 @@
 Jobs must not touch the node's state. The node applies their results in its own thread.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

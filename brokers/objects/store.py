@@ -13,8 +13,6 @@ The oldest objects are spilled in the background, at a sixteenth of the rate of 
 so that unused objects do not occupy memory forever. A get restores them.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

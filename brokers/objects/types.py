@@ -1,7 +1,5 @@
 """The entries of the object directory, and the commands that it emits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct

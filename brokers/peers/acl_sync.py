@@ -8,8 +8,6 @@ This module also remembers the key that was last seen at each address, so that a
 key to expect when it dials.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import Collection

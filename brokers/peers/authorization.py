@@ -5,8 +5,6 @@ call actors, and the arguments must be plain data (zray/serialization/safe_codec
 pickle is code. These checks never unpickle anything. See docs/internals/threat-model.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ backlog has fallen to the low-water mark, they are told to resume. So calls wait
 No message is dropped; the process is ended only if a node keeps sending far beyond the limit.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 

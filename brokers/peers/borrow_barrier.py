@@ -14,8 +14,6 @@ The cost is a round trip, and only if a third node's object is passed on. The al
 node that tracks every transfer of a reference, would cost a message for each transfer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

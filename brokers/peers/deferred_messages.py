@@ -6,8 +6,6 @@ caught up with the GCS node table. It is then validated like any other message. 
 to be a successor is never trusted; see docs/internals/threat-model.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 

@@ -11,8 +11,6 @@ link ends or stalls. A link therefore never decides whether a message arrives.
 A link with a label is a plain connection for a library, and has neither a log nor an idle timeout.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

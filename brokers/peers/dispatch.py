@@ -4,8 +4,6 @@ The message is validated and authorized first (validation.py). A peer that is no
 only the messages of Members.on_any_peer().
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

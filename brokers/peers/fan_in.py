@@ -5,8 +5,6 @@ replies share a packet, that process and its node wake only once. The last reply
 takes the others along. If one actor is slow, the others lose a small share of their calls' time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import Struct

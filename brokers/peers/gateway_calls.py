@@ -6,8 +6,6 @@ relayed earlier: combined with fragments of another message, it could form a mes
 inspected. See docs/internals/threat-model.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from zray.errors import RemoteProtocolError

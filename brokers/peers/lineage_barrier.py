@@ -9,8 +9,6 @@ If the replica node stalls, the messages wait until its lease has expired and an
 replica.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Generic, TypeVar
 

@@ -5,8 +5,6 @@ A message leaves at the end of the iteration unless the borrow barrier holds it 
 brokers/cluster.py then treats it as lost.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

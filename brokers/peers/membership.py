@@ -13,8 +13,6 @@ GCS declares it dead, or when the whole lease and then the grace period have pas
 starts again while a slow disk delays the election of a leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import Struct

@@ -6,8 +6,6 @@ invalid or unauthorized message is disconnected and banned. This node never dial
 has not presented a member's key.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import Callable

@@ -15,8 +15,6 @@ link gets headroom for the last read, so that no number of senders can make it o
 would delay all callers of an actor, so the node first has it park the calls from that link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse

@@ -5,8 +5,6 @@ after it has announced the failover itself (FAILOVER_BEGIN), because it may lear
 than this node. While an owner node is unreachable and not yet declared dead, callers wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 
 from zray.protocol.ids import NodeId, node_of

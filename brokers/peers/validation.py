@@ -6,8 +6,6 @@ objects, actors and jobs, and address only those of the receiver. A race between
 as a message for a worker that has just been returned, is no breach; the state machines handle it.
 """
 
-from __future__ import annotations
-
 from zray.errors import RemoteProtocolError
 from zray.protocol.codec import Decoder, kinds_of, name_of
 from zray.protocol.ids import NodeId

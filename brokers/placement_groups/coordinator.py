@@ -17,8 +17,6 @@ tasks hold. Its PREPARE then waits for its turn at each node (brokers/scheduling
 such groups cannot deadlock, because a node refuses the one that no longer fits beside the other.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Any

@@ -8,8 +8,6 @@ Every write is conditional on the term, which acts as a fencing token: a deposed
 decide anything. All durable state is in the table, so the next coordinator continues from there.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -4,8 +4,6 @@ The GCS session resends unanswered commands and deduplicates them, so each trans
 once. A standalone node does not import this module.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray.errors import ZrayError

@@ -9,8 +9,6 @@ to commit. The node asks the current coordinator instead. If no coordinator can 
 any more, brokers/handlers/placement_groups.py settles it from the table.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Mapping
 from functools import partial

@@ -4,8 +4,6 @@ A store replies by callback and reports every change in order. gcs_store.py has 
 for a cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -8,8 +8,6 @@ find a plan whenever one exists, within the budget of device_packing.py.
 A plan reserves nothing, so the resources may be gone by the time that a node is asked.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from itertools import groupby

@@ -4,8 +4,6 @@ The table has five kinds of rows: the coordinator's term, group specs, the coord
 removal requests, and names. transactions.py has the writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Each function returns a transaction. Every write of a coordinator compares the t
 both believe that they coordinate, only one of them can decide.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray.protocol.ids import GROUP_ID_BYTES, NodeId

@@ -5,8 +5,6 @@ their order, and each is deferred only once. Those of a dead process are handled
 announced; otherwise they would add a reference or a wait for a process that is gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from .registry import Process

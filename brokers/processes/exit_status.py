@@ -4,8 +4,6 @@ The node holds a pidfd for each exiting driver. When the process has ended, the 
 /proc if the parent has not reaped it yet, and otherwise from PIDFD_GET_INFO (Linux 6.15 and later).
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -5,8 +5,6 @@ start. After a few such deaths in a row, the next worker therefore stays a fork 
 fails its work with the cause. Only the death of such a fork shows that the node can run nothing.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from zray.protocol.limits import WORKER_STARTS_FAILED_MAX

@@ -6,8 +6,6 @@ effect before the node handles the next message, and the simulation stays determ
 cancels a coroutine, so the owner of a Future must complete it even if a peer is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 

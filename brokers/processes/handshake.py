@@ -6,8 +6,6 @@ left. Before its HELLO, a peer cannot make the node keep a descriptor or buffer 
 bytes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

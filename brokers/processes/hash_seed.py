@@ -5,8 +5,6 @@ derives from a value that all nodes have had since the cluster was created and t
 know. A PYTHONHASHSEED in the node's own environment takes precedence.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 from zlib import crc32

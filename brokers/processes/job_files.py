@@ -1,7 +1,5 @@
 """Deletes the files that a detached job has left on this node, after the job's record has gone."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

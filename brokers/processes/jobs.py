@@ -5,8 +5,6 @@ with its owner, which is the driver unless the environment names another. A deta
 own owner, and the owner of everything that it creates directly or indirectly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from zray.protocol.ids import JOB_VARIABLE as JOB_VARIABLE

@@ -1,7 +1,5 @@
 """Log rotation for a long-running node: each log keeps at most two files of LOG_BYTES_MAX."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -3,8 +3,6 @@
 brokers/node.py runs the loop itself, and futures.py explains when a coroutine runs.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -5,8 +5,6 @@ send(). The I/O layer carries everything out in the order in which it was added,
 machine controls the order of messages.
 """
 
-from __future__ import annotations
-
 from typing import Generic, TypeVar
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Serializes errors that arise in the node rather than in user code."""
 
-from __future__ import annotations
-
 from zray.protocol import outcome
 from zray.serialization.exceptions import encode_exception
 

@@ -1,7 +1,5 @@
 """The table of processes that are connected to a node."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Matches replies to requests by a correlation id, for other nodes and for local processes."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ Messages for other nodes and their processes go to a callback. Sending never blo
 that the kernel does not accept is sent when the socket becomes writable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ The node pauses the stream of a process whose link is full. That stream may anno
 the process's next task takes, or add a reference to an object that another process releases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

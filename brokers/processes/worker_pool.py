@@ -3,8 +3,6 @@
 The scheduler decides how many workers there are.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

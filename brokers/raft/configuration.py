@@ -9,8 +9,6 @@ The row also holds the cluster id, which is the id of the voter that founded the
 changes after `gcs recover`, after a restore, and when the only voter loses its disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cached_property

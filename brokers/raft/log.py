@@ -4,8 +4,6 @@ Log compaction drops committed entries from the front. The index and the term of
 entry are retained for the consistency check of AppendEntries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

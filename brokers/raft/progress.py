@@ -4,8 +4,6 @@ Replication is pipelined: the leader sends each new entry once without waiting, 
 entries that are not acknowledged in time. A follower that lacks compacted entries needs a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import Struct

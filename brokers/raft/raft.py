@@ -44,8 +44,6 @@ Messages may be lost, duplicated or reordered. If the disk is full, the caller d
 messages and the other voters retransmit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal, NamedTuple
 

@@ -10,8 +10,6 @@ bundle that fits (best fit), which keeps large bundles and those with GPUs for t
 need them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from msgspec import Struct

@@ -8,8 +8,6 @@ node was idle at the last publication (a thundering herd).
 See section 4.2.2 of the Ray paper (OSDI 2018).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ A free amount never falls below zero. Overcommitted units are recorded as a debt
 releases repay first.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any

@@ -8,8 +8,6 @@ caller's seed, so runs are reproducible.
 See section 4.2.2 of the Ray paper (OSDI 2018).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

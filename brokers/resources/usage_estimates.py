@@ -4,8 +4,6 @@ Automatic resource sizing and the OOM policy use these estimates. Each is a high
 recent samples, so that a single outlier does not determine it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
 from typing import Any

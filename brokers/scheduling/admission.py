@@ -6,8 +6,6 @@ that very work, for example while it holds the only GPU, and the two would deadl
 of a task that is not blocked are never overcommitted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from ..resources.node_resources import Grant

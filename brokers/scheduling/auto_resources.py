@@ -5,8 +5,6 @@ new tasks request a high quantile of the measured usage, capped at what a single
 that the user has given explicitly never changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from zray.protocol.specs import ActorSpec

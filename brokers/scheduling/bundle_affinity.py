@@ -4,8 +4,6 @@ A node's pool compares only its own bundles, and a node serves its own requests 
 here rests on load reports, which may be stale, so it is only a soft node affinity.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import NamedTuple

@@ -5,8 +5,6 @@ Before each scheduling pass, allot() applies the rule of fair_share.py and write
 allows, and report each start. A claim that lacks only a worker keeps its allowance meanwhile.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence

@@ -7,8 +7,6 @@ first has the tasks from before the actor, and the second those that arrive duri
 epoch ends when the low watermark, the arrival time of the oldest unfinished task, has passed it.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 IN_TRANSIT_S = 0.25

@@ -8,8 +8,6 @@ tasks with the same environment and resources, and exits before other work gets 
 subprocesses, it runs only tasks with the same scheduling key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 from msgspec import Struct

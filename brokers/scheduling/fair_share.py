@@ -19,8 +19,6 @@ own job only once it is overdue. It reserves nothing unless the end of running t
 delays it little.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, deque
 from collections.abc import Hashable, Iterable, Mapping, Sequence

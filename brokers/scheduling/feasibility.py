@@ -3,8 +3,6 @@
 All knowledge of other nodes comes from the load table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from zray.protocol.units import CPU

@@ -4,8 +4,6 @@ Work for a removed group fails at once, however late it arrives. The placement g
 up any group that this node does not know yet.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from zray.protocol import knobs

@@ -6,8 +6,6 @@ much longer than any of its job's earlier ones therefore counts as an actor. Eac
 raises that limit, so long tasks delay a reservation by a bounded number of completions.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf

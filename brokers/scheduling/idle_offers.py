@@ -9,8 +9,6 @@ idle, only about as many make an offer as there are queued tasks. All randomness
 counter, so runs are reproducible.
 """
 
-from __future__ import annotations
-
 from zray.protocol import knobs
 from zray.protocol.units import CPU, RESOURCE_UNITS
 

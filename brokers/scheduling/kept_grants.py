@@ -5,8 +5,6 @@ backoff. The owner node remembers the dead worker. It then asks that worker's no
 or returns the worker if the actor has ended or goes elsewhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ counts against the node for all tasks of that class: otherwise the node that fai
 get the most. A failure of arguments counts only for the tasks that have them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

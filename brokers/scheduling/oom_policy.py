@@ -12,8 +12,6 @@ task has. It kills nothing if the memory is used by processes other than workers
 supplies the measurements.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice

@@ -7,8 +7,6 @@ lease has expired, so the orphans are killed at that time. brokers/actor_manager
 the leases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from msgspec import Struct

@@ -15,8 +15,6 @@ self-scheduling). A wide window never takes the last queued task, because spillb
 the autoscaler see demand only in the queues. Work stealing corrects wrong estimates.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from math import inf
 

@@ -12,8 +12,6 @@ The queues also remember the cancellation of a task that they do not contain, be
 still be in transit, or may be stolen back from a worker.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

@@ -8,8 +8,6 @@ This node revokes the leases that the rule of fair_share.py would give to waitin
 is only a request: the requester returns the worker when its current task has finished.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Protocol

@@ -10,8 +10,6 @@ log says which tasks have started, and holds the outcomes that were not sent yet
 have started is never retried.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -38,8 +38,6 @@ The scheduler is a pure state machine. It receives the time as an argument and a
 to ``commands``, which brokers/handlers/commands.py carries out.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace

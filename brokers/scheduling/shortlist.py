@@ -7,8 +7,6 @@ one of those can. If several vary, a key in the middle may be the only one that 
 scan looks for such keys and moves them to the front.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections import OrderedDict

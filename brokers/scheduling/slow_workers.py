@@ -5,8 +5,6 @@ work for a while. If its CPU is needed, the node forks another worker. The numbe
 workers is limited to the pool size: if more are slow, the node itself is slow.
 """
 
-from __future__ import annotations
-
 from zray.protocol.limits import SLOW_WORKER_BACKOFF_S
 
 from ..processes.jobs import ends_with

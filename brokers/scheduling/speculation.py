@@ -13,8 +13,6 @@ A task has at most two attempts at a time. Speculative attempts have a budget of
 running time.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from copy import copy
 from typing import Any, Protocol

@@ -15,8 +15,6 @@ All knowledge of other nodes comes from the load table. See section 4.2.2 of the
 2018).
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import replace

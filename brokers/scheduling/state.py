@@ -1,7 +1,5 @@
 """The state that all parts of the scheduler share: workers, queues and resources."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable
 from itertools import chain

@@ -4,8 +4,6 @@ It tracks the typical duration of each function, how long each worker has run it
 whether the worker used its CPU meanwhile. Time spent blocked in get() does not count.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from .state import SchedulerState

@@ -4,8 +4,6 @@ A Range is a slice of a submitted batch. Splitting a range copies nothing: the p
 payload and differ only in their bounds.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import pairwise

@@ -6,8 +6,6 @@ that it has not started. The worker itself says which those are (STEAL_REQUEST, 
 stopped worker cannot be asked; it loses just the tasks that may run twice.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from zray.protocol import knobs, messages

@@ -13,8 +13,6 @@ Tasks with a GPU, a placement constraint, max_calls or automatic resources get n
 node must see each of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from zray.protocol import messages

@@ -4,8 +4,6 @@ A request waits for its turn (claims.py) and for a worker. If no worker is idle,
 each request that could otherwise be served.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..processes.jobs import Environment, is_plain, job_of

@@ -5,8 +5,6 @@ recent calls and its recent output. Events and output name a worker and not an a
 shared worker they cover all of its actors of that class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 

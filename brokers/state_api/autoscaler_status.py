@@ -1,7 +1,5 @@
 """A node's copy of the autoscaler's status, for `status`, `why` and the warnings to drivers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -4,8 +4,6 @@ Each handler scatters the query to the nodes and merges their replies. A node th
 time is never omitted silently: the result names it, with the reason.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable

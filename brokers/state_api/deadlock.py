@@ -3,8 +3,6 @@
 Tasks release their resources by themselves, whereas actors hold theirs until they are ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Mapping
 
 from msgspec import Struct

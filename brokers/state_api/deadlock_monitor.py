@@ -4,8 +4,6 @@ The monitor checks the queued tasks, actors and placement groups for resource de
 requests that are infeasible on every node. It does not report work that another node might run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Mapping
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Builds this node's report for the autoscaler: its waiting work, and whether it must stay."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import islice

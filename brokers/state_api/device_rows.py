@@ -4,8 +4,6 @@ A node knows which workers hold its devices. Only the node that has leased a wor
 there, so each node also reports the names of its work, and merge() joins the two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 

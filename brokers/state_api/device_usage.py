@@ -5,8 +5,6 @@ thread would not do: while it is stuck in the driver, the node could neither exi
 crash in NVML would end the node. Workers fork from the zygote, which never loads NVML.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

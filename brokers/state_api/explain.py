@@ -6,8 +6,6 @@ targets to explain. A state that cannot be determined is reported as unknown. Th
 worker also has the exact "options" of the item of interest (wait_graph.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 

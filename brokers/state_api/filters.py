@@ -4,8 +4,6 @@ A filter is [column, operator, value], and a row must match all filters. As in R
 compared by their text, without regard to case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

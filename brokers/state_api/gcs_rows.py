@@ -1,7 +1,5 @@
 """Reads the state API's rows that only the GCS has: detached jobs, and what dead nodes had."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -7,8 +7,6 @@ A problem is either a present state, or an event of the last 30 s (recent_counts
 report a lifetime counter, because the alert would then never clear.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import time

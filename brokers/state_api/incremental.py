@@ -4,8 +4,6 @@ A computation is a generator that yields at least every half millisecond and ret
 delays one iteration of the loop by at most SLICE_S plus one step.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator

@@ -4,8 +4,6 @@ The node of the backup command coordinates the cut (brokers/journals/backup_cut.
 does not depend on that command. It passes each step on to the nodes under the same query name.
 """
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 

@@ -5,8 +5,6 @@ replicas. "ledger" returns one part of a log without the task arguments, and the
 the parts (zray/cli/lineage_graph.py). "runs" returns where and when tasks and calls ran.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import chain

@@ -4,8 +4,6 @@ Each handler returns a list of plain rows, either at once or after the node's pr
 reported their state.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Handlers for the INSPECT queries that a node answers without asking other nodes."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -5,8 +5,6 @@ Each second it writes a line of JSON with time.monotonic() and the known columns
 when the node closes the pipe.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -5,8 +5,6 @@ time, on request, so that megabytes of rows never delay a control message on the
 timestamps in each page give the clock skew between two nodes, as in NTP (RFC 5905, section 8).
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import deque

@@ -4,8 +4,6 @@ An explanation gives the position in the queue, the missing resources and their 
 any node could ever satisfy the request.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any

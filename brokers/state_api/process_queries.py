@@ -5,8 +5,6 @@ other threads' frames. A busy process can therefore reply, and tasks pay nothing
 observable. The node collects the replies until all have arrived or the timeout expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A sliding window over lifetime counters, so that a health check reports only recent events."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ A query is complete when every source has replied, failed or timed out. The resu
 missing source with the reason, and never has more rows than the query allowed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The query "shards": the running shards of KeyedActors, with their keys and timers."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol.rows import ShardCounts

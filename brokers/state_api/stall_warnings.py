@@ -8,8 +8,6 @@ The warning goes to the node of each caller, and from a worker's node to that of
 driver's node drops duplicates, because each actor of a cycle reports it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 

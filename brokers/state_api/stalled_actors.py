@@ -3,8 +3,6 @@
 The workers report their queues on request (actors/telemetry/stalls.py), so calls pay nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ A table is produced lazily as blocks. A block of tasks stands for consecutive ta
 million queued tasks are a few thousand blocks, and only the requested ones become rows.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import nlargest

@@ -4,8 +4,6 @@ Tasks come from three sources: the scheduler's queues and workers, the reports o
 (unresolved arguments, leased tasks and actor calls), and the events of finished tasks.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any

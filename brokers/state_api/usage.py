@@ -3,8 +3,6 @@
 CPU times are cumulative, so a caller computes utilization from two samples.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -8,8 +8,6 @@ A cycle alone proves nothing if an item needs only one of several others. Deadlo
 walks the exact edges, and decides by graph reduction in the AND-OR model.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from msgspec import Struct, field

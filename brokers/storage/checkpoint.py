@@ -10,8 +10,6 @@ The offsets are those of LMDB's format 1 (0.9: mdb.c, MDB_meta), whose first two
 pages of the last two states.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """A thread that syncs files once a second, so that the event loop never waits for the disk."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

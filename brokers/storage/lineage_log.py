@@ -6,8 +6,6 @@ each. If the log exceeds its size limit, it drops whole segments, the oldest fir
 newest segment stays open, so the log's memory and descriptors do not grow with its size.
 """
 
-from __future__ import annotations
-
 import shutil
 import struct
 import threading

@@ -7,8 +7,6 @@ No read transaction may stay open beyond the next checkpoint. It would keep LMDB
 pages that are replaced meanwhile, and the file would grow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -4,8 +4,6 @@ Each commit is one LMDB transaction, so it is atomic even if the process dies. R
 also kept in memory for watchers. Changes from before the store was opened count as compacted.
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 import zlib

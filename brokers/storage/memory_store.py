@@ -1,7 +1,5 @@
 """Tables that live only in memory, with the same interface as those on disk."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 from itertools import islice

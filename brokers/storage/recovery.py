@@ -4,8 +4,6 @@ The damaged directory is only renamed, never changed or deleted. The salvage run
 because reading a damaged LMDB file can crash the reader.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import subprocess

@@ -4,8 +4,6 @@ Every entry with a valid checksum goes into a new store, and the others are coun
 changes in the write-ahead log are then applied up to the first gap. FROM is never written.
 """
 
-from __future__ import annotations
-
 import sys
 import zlib
 from pathlib import Path

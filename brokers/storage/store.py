@@ -7,8 +7,6 @@ The data model is that of etcd. Every implementation guarantees that:
 - A key's revision is that of its last change, and a missing key has revision 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol, Self
 

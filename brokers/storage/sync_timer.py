@@ -1,7 +1,5 @@
 """Times the syncs of one thread, so that a health check can name a slow disk."""
 
-from __future__ import annotations
-
 import time
 
 SLOW_S = 1.0

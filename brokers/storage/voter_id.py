@@ -4,8 +4,6 @@ The id is random and created with the directory, so a voter that loses its disk 
 member. It changes only when the directory founds a new cluster.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -9,8 +9,6 @@ After a failed sync the log accepts no more writes, because the kernel may treat
 never reached the disk.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -11,8 +11,6 @@ A record that is missing before a later write was once durable, which means corr
 of the very last write can't be told from a torn write.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Sequence

@@ -33,8 +33,6 @@ After a clean close LMDB has all changes. Unless other members need the log, it 
 releases without a write-ahead log can open the directory. After a crash they refuse it.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from bisect import bisect_left

@@ -4,8 +4,6 @@ A watch is only a position in one bounded list, so a writer pays the same for on
 thousand, and a slow watch keeps no compacted change alive.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from contextlib import AbstractContextManager

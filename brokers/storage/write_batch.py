@@ -1,7 +1,5 @@
 """A batch of uncommitted writes, with reads that fall through to the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from zray.errors import GcsError

@@ -5,8 +5,6 @@ refuses commits, as the disk does. Data that must survive this process has to be
 `store`, which refuses it instead of buffering it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import TypeVar

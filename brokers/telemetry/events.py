@@ -6,8 +6,6 @@ dropped and counted. Batches from workers are stored as they arrive, and only qu
 This module reads no clock: times are arguments, in seconds.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import threading

@@ -7,8 +7,6 @@ bounded: a driver that does not read loses lines, and is told how many.
 The node also holds the provisional reports of its workers (actors/provisional_reports.py).
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping

@@ -5,8 +5,6 @@ them. A gauge is deleted when the process that last set it dies. Updates of seri
 METRIC_SERIES_MAX are only counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -10,8 +10,6 @@ whole queue leaves at once if the measured bandwidth delivers it within _CATCH_U
 The class is a state machine without I/O. remote_output.py is its I/O layer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

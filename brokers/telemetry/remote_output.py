@@ -4,8 +4,6 @@ Results overtake the lines that wait. The node of an exiting driver therefore as
 and waits for it under an idle timeout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from math import inf

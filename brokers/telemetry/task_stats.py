@@ -3,8 +3,6 @@
 Workers report sums for whole batches, so the node does no work per task. Both tables are bounded.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 

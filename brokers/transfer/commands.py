@@ -1,7 +1,5 @@
 """The commands that the transfer manager emits, for the node and for the transfer thread."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from zray.protocol.ids import ObjectId

@@ -1,7 +1,5 @@
 """The local copies of objects that are being transferred, and their remote readers."""
 
-from __future__ import annotations
-
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import Ask

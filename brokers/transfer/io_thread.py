@@ -6,8 +6,6 @@ another, and an eventfd wakes the other side. The thread never allocates or free
 The node must handle each event that events() returns, as commands.py describes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -13,8 +13,6 @@ Failures. The puller names overdue chunks in its next ASK. The source then close
 carried them, sends them again on the main connection, and opens no lane until a backoff has passed.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 

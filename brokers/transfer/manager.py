@@ -35,8 +35,6 @@ decides whether to retry it. A complete source is merely slow, and is kept, whil
 of other pulls, or while it shares the peer link with sources that deliver.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from zray.protocol.ids import ObjectId

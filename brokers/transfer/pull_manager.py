@@ -7,8 +7,6 @@ A source is assumed to be complete until it sends HAVE. From then on, it is aske
 chunks that it has announced, so two nodes that pull from each other cannot deadlock.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from math import gcd

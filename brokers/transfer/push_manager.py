@@ -7,8 +7,6 @@ in order of priority. A chunk's memory stays valid until ZeroMQ has released it,
 the object.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import NamedTuple

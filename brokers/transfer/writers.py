@@ -4,8 +4,6 @@ With several lanes, that copy would limit the node to what one core can write. T
 when chunks queue up, and hold no GIL while they commit pages and copy.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

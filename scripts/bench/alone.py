@@ -4,8 +4,6 @@ It has a module of its own, because each worker imports the module of its actor'
 import nothing else.
 """
 
-from __future__ import annotations
-
 import os
 
 import zray

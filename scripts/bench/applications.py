@@ -1,7 +1,5 @@
 """Applications: the PyTorch examples from launch to result, on zray and on Ray."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

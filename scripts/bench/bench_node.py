@@ -1,7 +1,5 @@
 """Starts and stops the node of a benchmark, and reads its statistics."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

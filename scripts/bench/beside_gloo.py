@@ -1,7 +1,5 @@
 """Beside gloo: allreduce() and broadcast() across nodes, and the same calls of torch's gloo."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

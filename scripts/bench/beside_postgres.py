@@ -1,7 +1,5 @@
 """Beside PostgreSQL: durable keys and the rows of a database, under concurrent requests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Beside Ray: one program of ordinary tasks and calls, on zray and on Ray."""
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

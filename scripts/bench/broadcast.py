@@ -1,7 +1,5 @@
 """Broadcast: the time to deliver one large object to eight nodes."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Large arrays: their speed between nodes, and the ceiling of the busiest thread, beside Ray."""
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -3,8 +3,6 @@
 The arguments are the runtime, the scale of the sizes, and the nodes' further options as JSON.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

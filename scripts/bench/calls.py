@@ -1,7 +1,5 @@
 """Calls: latency and throughput, with one caller and with many."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A closed-loop load generator: each client sends its next request after the previous reply."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

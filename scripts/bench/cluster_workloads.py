@@ -4,8 +4,6 @@ All work sleeps, so a small machine can stand in for a cluster. The driver's nod
 script imports nothing from this repository, because other interpreters run it too.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import importlib

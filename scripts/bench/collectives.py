@@ -1,7 +1,5 @@
 """Collectives: allreduce() among the actors of one node, from 8 kB to 64 MiB."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

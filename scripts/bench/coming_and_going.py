@@ -1,7 +1,5 @@
 """Churn: task throughput while nodes are killed and added."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Concurrent clients: the cost of each path to an actor, if each client has one request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing

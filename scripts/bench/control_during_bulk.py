@@ -1,7 +1,5 @@
 """Control traffic: the latency of a small call during bulk transfers."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Benchmark results: tables over a growing size, and the growth of the unit cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """Dashboard: its cost to a fully loaded node, with and without a viewer."""
 
-from __future__ import annotations
-
 import http.client
 import subprocess
 import threading

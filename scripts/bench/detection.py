@@ -1,7 +1,5 @@
 """Failure detection: the time until a caller learns that a node is lost."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Distance: tasks, calls and topics between separate hosts on a network with delay."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Times tasks, calls and topics on the host "worker0" from the head. See distance.py."""
 
-from __future__ import annotations
-
 import json
 import statistics
 import sys

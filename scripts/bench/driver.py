@@ -1,7 +1,5 @@
 """Driver processes that repeat one kind of work concurrently against a running node."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Durable: the cost of syncing an actor's journal, and of a million keyed actors."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

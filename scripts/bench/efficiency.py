@@ -1,7 +1,5 @@
 """Cluster efficiency: tasks and actors on five nodes, beside Ray and another release of zray."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

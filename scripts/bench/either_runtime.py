@@ -1,7 +1,5 @@
 """Times ordinary operations on the runtime that the argument names. See beside_ray.py."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import statistics

@@ -5,8 +5,6 @@ descriptor: zray's, or one that is never readable. The request "cpu" returns its
 seconds. The request "turns" toggles the timing of process() and returns the samples.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

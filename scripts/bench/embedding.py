@@ -3,8 +3,6 @@
 It measures CPU time if possible, because other processes share the machine.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 It samples RssAnon, which excludes the page cache and the object store.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

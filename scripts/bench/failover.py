@@ -4,8 +4,6 @@ The leader's processes are killed or stopped, and a client on another node write
 lost node then rejoins, and the next leader is lost in the same way.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Fan-in: one task with 10 to 10,000 references as arguments."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from typing import Any

@@ -7,8 +7,6 @@ Neither forwarder routes, checks or retransmits, so both are lower bounds for a 
 and without CURVE also give the cost of encryption.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import statistics

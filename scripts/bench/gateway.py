@@ -3,8 +3,6 @@
 The client is written in C, so that its own cost is negligible.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

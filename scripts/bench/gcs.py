@@ -1,7 +1,5 @@
 """GCS: durable writes per second, sequential and pipelined."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

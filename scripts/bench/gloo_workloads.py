@@ -3,8 +3,6 @@
 The arguments are the nodes' options as JSON, the number of nodes, and the sizes in bytes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -1,7 +1,5 @@
 """Histories: stored collections of growing length, and the cost of a request id."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -5,8 +5,6 @@ read the TCP link either directly or through libzmq's I/O threads. The differenc
 gain by bypassing libzmq there.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """Joining: the time until a new node of a running cluster has run a task."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Journals: the cost of recoverable actors, and their recovery time."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """A large shard: the time of its start, of a backup and of a failover."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Latency: synchronous calls and pipelines, beside bare processes and Ray Compiled Graphs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import multiprocessing

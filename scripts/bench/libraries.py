@@ -1,7 +1,5 @@
 """Libraries: zray's adapters compared with AsyncVectorEnv, ProcessPoolExecutor and loky."""
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 import operator

@@ -4,8 +4,6 @@ Each baseline is measured in the same run as its benchmark, so that a slow or bu
 both sides of a ratio. The peer processes are this module, run as a program.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Lineage log: its append rate, and its overhead per task."""
 
-from __future__ import annotations
-
 import os
 import time
 import zlib

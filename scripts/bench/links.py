@@ -1,7 +1,5 @@
 """Peer links: their overhead over bare ZeroMQ, with and without CURVE."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import select

@@ -1,7 +1,5 @@
 """Many journals: the recovery of hundreds of actors that shared one killed worker."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

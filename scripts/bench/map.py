@@ -1,7 +1,5 @@
 """Map: the time and memory per item of f.map(), for up to 4 million items."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import zray

@@ -1,7 +1,5 @@
 """Timing loops, percentiles and memory measurements. This module must not import zray."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable, Iterable

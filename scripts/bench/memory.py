@@ -1,7 +1,5 @@
 """Memory pressure: tasks that together need more memory than their cgroup allows."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Overload: timely answers beyond the capacity, and a quiet key beside a backlog."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -3,8 +3,6 @@
 Sizes that would need more than half of the free memory are skipped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 It needs matplotlib, which the extra "demo" installs.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starts a temporary PostgreSQL server that listens only on a unix socket."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import pwd

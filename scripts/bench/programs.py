@@ -4,8 +4,6 @@ Each program runs once with steps that compute for a millisecond, and once with 
 leaves only zray's overhead.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Queued tasks: the time and memory per task with up to a million in the queue."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

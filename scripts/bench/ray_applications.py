@@ -5,8 +5,6 @@ Usage: ray_applications.py NUM_CPUS EXAMPLE [ARGUMENT ...]
 The example's `import zray` gets Ray. This file replaces only the features that Ray's core lacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib

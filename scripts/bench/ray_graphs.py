@@ -1,7 +1,5 @@
 """The steps of latency.py as Ray Compiled Graphs. Only latency.py may start it, isolated."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import statistics

@@ -3,8 +3,6 @@
 Ray queries cloud metadata servers when it starts, even with usage statistics turned off.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 RAY_VARIABLE = "RAY_PYTHON"

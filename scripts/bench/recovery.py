@@ -1,7 +1,5 @@
 """Recovery: the delay of a result after its worker is killed with SIGKILL."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Recursion: nested tasks that wait for each other, 200 levels deep on two CPUs."""
 
-from __future__ import annotations
-
 import zray
 from scripts.bench import limits, measuring
 from scripts.bench.bench_node import Bench, started_node, worker_pids

@@ -1,7 +1,5 @@
 """References: the time and memory per reference, with up to 100,000 alive."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import time

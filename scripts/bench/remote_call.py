@@ -1,7 +1,5 @@
 """Remote calls: the latency, rate and CPU time of calls to an actor on another node."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Formats benchmark results for the terminal and as pages of the manual."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -1,7 +1,5 @@
 """Runs the benchmarks, each in a new process with a time limit, and reports the results."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import contextlib

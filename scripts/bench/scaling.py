@@ -3,8 +3,6 @@
 The costs calibrate the bottleneck model of docs/internals/scaling.md.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

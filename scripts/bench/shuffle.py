@@ -3,8 +3,6 @@
 The sort is that of docs/guides/large-arrays.md with more rows.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import time

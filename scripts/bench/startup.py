@@ -1,7 +1,5 @@
 """Start-up: import, init(), the first task, the creation of many actors, and shutdown()."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

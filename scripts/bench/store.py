@@ -3,8 +3,6 @@
 Sizes that would need more than a quarter of the free disk space are skipped.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The tasks sleep, so four workers do not need four cores.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The performance targets and the README's headline figures, looked up in the results of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 

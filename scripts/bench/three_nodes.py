@@ -3,8 +3,6 @@
 The nodes share the cores, so this cannot show that three machines are faster than one.
 """
 
-from __future__ import annotations
-
 import time
 
 import zray

@@ -1,7 +1,5 @@
 """Toolkit: the costs of deadlines, timers, groups and batches."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

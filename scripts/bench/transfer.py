@@ -4,8 +4,6 @@ Each of two processes has a shared-memory segment, a transfer thread and a minim
 node is started.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Variations: ordinary kinds of arguments and options, compared with a plain task."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

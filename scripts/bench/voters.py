@@ -3,8 +3,6 @@
 The variants alternate, so that a temporarily slow disk affects all alike.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Generator

@@ -3,8 +3,6 @@
 `name>=1.2` becomes `name==1.2`. Transitive dependencies are not constrained.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -6,8 +6,6 @@ platform that cannot be set up for lack of it is reported as skipped, which is a
 set.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

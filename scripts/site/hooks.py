@@ -1,7 +1,5 @@
 """MkDocs hooks, which let the pages keep the links that work in the repository."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path

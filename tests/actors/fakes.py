@@ -4,8 +4,6 @@ FakeRuntime has a real Session whose outbox is never sent. Each wait consumes th
 test has queued.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Tests the tracking of the current task and its children, and recursive cancellation."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextvars import copy_context

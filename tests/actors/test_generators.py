@@ -1,7 +1,5 @@
 """Tests streaming generators: delivery order, backpressure and closing."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 tests/sim/test_lost_links.py covers callers, nodes and links.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the batching of a worker's results and replies, and the credit of generators."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import ANY
 

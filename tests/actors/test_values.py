@@ -1,7 +1,5 @@
 """Tests when a worker pins, prefetches and releases arguments in shared memory."""
 
-from __future__ import annotations
-
 import pickle
 import threading
 from types import SimpleNamespace

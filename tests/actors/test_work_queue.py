@@ -1,7 +1,5 @@
 """Tests the worker's queue: each item is started, stolen or cancelled exactly once."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from functools import partial

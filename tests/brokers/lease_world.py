@@ -5,8 +5,6 @@ partitions, stalls and GCS restarts. It fails as soon as the actor runs after it
 have started or its name may have been reused.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ and nothing else. The model tracks which process has which reference and where v
 does no reference counting.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ The drain state machine, scheduler and actor manager are real; the event loop, l
 objects are fakes. tests/sim and tests/multinode drain whole nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

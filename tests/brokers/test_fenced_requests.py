@@ -1,7 +1,5 @@
 """Tests that a request to a fenced node fails with NodeDiedError."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests when a node next polls its memory usage."""
 
-from __future__ import annotations
-
 from math import inf
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Tests how a fenced node stops and which settings its next incarnation gets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

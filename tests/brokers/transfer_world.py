@@ -4,8 +4,6 @@ A chunk is the pair (object, number). Like ZeroMQ, the model reads a chunk from 
 on delivery, so it detects memory that was freed too early.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -5,8 +5,6 @@ the row's position. At the end, each caller's rows must appear once and in order
 must match. For a long run, use ``python -m tests.chaos.callers --seeds 0-20 --seconds 10``.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -6,8 +6,6 @@ tests/history.py. All clients share a few keys, which change with each time wind
 operation is recorded as unanswered, because it may have taken effect.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

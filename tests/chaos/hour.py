@@ -5,8 +5,6 @@ laps on three fresh nodes without faults, and every line must match. The figures
 from ``python -m tests.chaos.hour --seconds 3600``.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -7,8 +7,6 @@ running digest. The program relies only on state that zray guarantees to recover
 Run it with ``python -m tests.chaos.laps ADDRESS --keys DIRECTORY --laps N``.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

@@ -4,8 +4,6 @@
 return the correct value or a typed error within its timeout.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import time

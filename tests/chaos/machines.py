@@ -3,8 +3,6 @@
 A machine is the set of processes that use one node directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ Afterwards no process, descriptor, file, object, shared memory or queued task ma
 driver that was not killed must have succeeded.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

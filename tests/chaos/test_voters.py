@@ -3,8 +3,6 @@
 For a long run, use ``python -m tests.chaos.voters --seconds 600``.
 """
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

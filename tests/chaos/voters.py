@@ -6,8 +6,6 @@ always exists. Clients on all three machines use the same keys, and tests/histor
 history. For a long run, use ``python -m tests.chaos.voters --seconds 600 --seed 1``.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

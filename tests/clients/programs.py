@@ -1,7 +1,5 @@
 """Builds and runs the example clients of docs/guides/any-language.md."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 They run against the gateway that the page starts, and against a ROUTER that replies late.
 """
 
-from __future__ import annotations
-
 import doctest
 import os
 import shutil

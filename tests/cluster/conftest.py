@@ -13,8 +13,6 @@ A test marked ``any_driver`` runs twice, the second time from a remote (zray://)
 remote drivers.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ stop() is called, then prints a report of the process state that zray left chang
 only one line for zray, which watches the descriptor.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """Runs persistent nodes and drivers as subprocesses, for tests."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

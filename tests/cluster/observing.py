@@ -1,7 +1,5 @@
 """Helpers that inspect a running node: its status, workers, output and store usage."""
 
-from __future__ import annotations
-
 import gc
 import json
 import subprocess

@@ -4,8 +4,6 @@
 system calls added after Linux 5.0 fail as on a kernel without them, then executes the program.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

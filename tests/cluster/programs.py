@@ -1,7 +1,5 @@
 """Remote functions and an actor that many tests with a node share."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """Actors and checks that the single-node and multi-node collective tests share."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

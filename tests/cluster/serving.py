@@ -4,8 +4,6 @@ Program starts the subprocess and makes it evaluate expressions between loop ite
 subprocess runs main(), which calls process() only when the descriptor is readable.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

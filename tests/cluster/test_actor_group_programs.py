@@ -1,7 +1,5 @@
 """Tests durable groups across programs and across a restart of their node."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.nodes import Place

@@ -1,7 +1,5 @@
 """Tests actor names under races with creation, release, kill, crashes and Ctrl-C."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import os
 import signal

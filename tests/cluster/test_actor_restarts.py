@@ -1,7 +1,5 @@
 """Tests which calls a restarted actor receives, and which errors the other calls raise."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

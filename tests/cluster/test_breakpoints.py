@@ -1,7 +1,5 @@
 """Tests breakpoint() in tasks, by running `zray-node debug` with input on stdin."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

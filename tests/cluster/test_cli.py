@@ -1,7 +1,5 @@
 """Tests the output, exit codes and files of the zray-node commands."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests how `status`, `list`, `why`, `logs` and `dashboard` find a node, and their tables."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests collective operations between actors of one node, and cleanup after kills."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 All tests share one node, one workload with known counts, one dashboard and one Chromium.
 """
 
-from __future__ import annotations
-
 import http.client
 import importlib.util
 import os

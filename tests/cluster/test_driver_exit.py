@@ -1,7 +1,5 @@
 """Tests that an embedded node leaves nothing behind, however its driver exits."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

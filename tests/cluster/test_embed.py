@@ -1,7 +1,5 @@
 """Tests zray.embed() in this process, driven by select() and without any zray thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

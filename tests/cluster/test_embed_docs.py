@@ -4,8 +4,6 @@ The tests assemble the page's code blocks as a reader would. tests/house/test_re
 page's asyncio program.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests max_in_flight, close(drain=), reconnect=True and replicas of zray.embed()."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import signal

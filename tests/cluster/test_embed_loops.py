@@ -1,7 +1,5 @@
 """Tests zray.embed() under every supported event loop, by running embedding_program.py."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

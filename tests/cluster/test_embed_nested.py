@@ -1,7 +1,5 @@
 """Tests nested event loops, such as modal dialogs, in the user code that process() runs."""
 
-from __future__ import annotations
-
 import select
 import time
 from collections.abc import Callable, Iterator

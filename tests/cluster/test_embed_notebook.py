@@ -1,7 +1,5 @@
 """Tests zray.embed() in a real Jupyter kernel."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

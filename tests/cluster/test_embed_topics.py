@@ -1,7 +1,5 @@
 """Tests topics and groups in a program that embeds zray."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.nodes import Place

@@ -1,7 +1,5 @@
 """Tests that a program with pending awaits exits promptly and prints nothing on stderr."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.nodes import Place

@@ -1,7 +1,5 @@
 """Tests the gateway process with clients that use only ZeroMQ and MessagePack."""
 
-from __future__ import annotations
-
 import shlex
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the gateway's bridges of topics and its export of groups, with plain ZeroMQ sockets."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

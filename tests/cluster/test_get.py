@@ -1,7 +1,5 @@
 """Tests that get() returns at its timeout, and raises the first error without waiting."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tests the waits and warnings of a sender's exit. tests/chaos/messages.py tests the delivery."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """A running node survives the cleanup of temporary files and the replacement of zray's files."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that errors which no reference carries reach a log and the node's list of errors."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import uuid

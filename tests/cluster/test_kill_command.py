@@ -1,7 +1,5 @@
 """Tests `zray-node kill`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests `zray-node lineage` for tasks, actor calls and puts right after their submission."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from typing import Any

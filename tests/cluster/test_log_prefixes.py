@@ -3,8 +3,6 @@
 tests/brokers/processes/test_log_rotation.py covers the log files.
 """
 
-from __future__ import annotations
-
 from tests.cluster.nodes import Place
 
 PROGRAM = """

@@ -3,8 +3,6 @@
 The node has one CPU, so each test would deadlock if the waiter kept it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

@@ -1,7 +1,5 @@
 """Tests cleanup after an embedded node exits, and that its program can start a new one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests zray's fallbacks for old kernels, under a filter that fails newer system calls."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

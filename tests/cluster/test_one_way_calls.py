@@ -1,7 +1,5 @@
 """Tests that a call whose reference nobody holds outlives the deadline of its sender's request."""
 
-from __future__ import annotations
-
 import pytest
 
 import zray

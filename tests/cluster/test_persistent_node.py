@@ -1,7 +1,5 @@
 """Tests a persistent node across driver deaths, node restarts and concurrent drivers."""
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import Any

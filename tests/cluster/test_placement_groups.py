@@ -1,7 +1,5 @@
 """Tests placement groups on a standalone node, which has no GCS process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

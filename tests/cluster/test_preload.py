@@ -1,7 +1,5 @@
 """Tests `preload`: workers that are forked from a template process."""
 
-from __future__ import annotations
-
 import importlib.util
 import textwrap
 

@@ -1,7 +1,5 @@
 """Tests that the process state of a task or driver cannot break the node or other tasks."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Tests RestartPolicy and the backoff of crash loops on one node."""
 
-from __future__ import annotations
-
 import gc
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests that workers see a script's definitions and imports as the script does."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.nodes import Place

@@ -1,7 +1,5 @@
 """Tests actors that wait for calls to themselves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests objects that another program serves as actors, called from this process."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path

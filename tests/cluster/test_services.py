@@ -3,8 +3,6 @@
 Each test runs all three on one node, where each has two slots of a resource of its own.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import time

@@ -1,7 +1,5 @@
 """Tests calls that share a large argument, interleaved with calls that do not."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests that an oversized request is rejected by name and leaves the session usable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

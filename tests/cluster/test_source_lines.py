@@ -3,8 +3,6 @@
 The code comes from a script that has been deleted, or from notebook cells that have no file.
 """
 
-from __future__ import annotations
-
 import inspect
 import linecache
 import warnings

@@ -1,7 +1,5 @@
 """Tests that the state API counts every task and call in the right state."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

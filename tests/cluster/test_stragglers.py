@@ -3,8 +3,6 @@
 scripts/bench/stragglers.py measures the speedup.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a reader who leaves or stalls cannot block the actor of its stream."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

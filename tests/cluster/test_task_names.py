@@ -3,8 +3,6 @@
 Each function first uses up its per-name task classes, so later names are sent with each task.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 from pathlib import Path

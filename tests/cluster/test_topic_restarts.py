@@ -1,7 +1,5 @@
 """Tests that a subscriber gets each message once through restarts, or that its loss is counted."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Tests that an error that is never retrieved is printed once on the driver's stderr."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests zray.watch() on one node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Runs the application of docs/guides/web-servers.md under uvicorn, with two workers."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

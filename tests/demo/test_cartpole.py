@@ -3,8 +3,6 @@
 No test trains to the real target; scripts/demo does that.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

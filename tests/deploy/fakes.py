@@ -4,8 +4,6 @@ Each fake is a small script on PATH that logs its command line. check_command_li
 logged `zray-node` commands against the real options.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

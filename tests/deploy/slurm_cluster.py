@@ -4,8 +4,6 @@ Each slurmd has its own address, TMPDIR and pid namespace, so one signal kills a
 cluster has no cgroups, and its GPUs are only declared.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ Names, labels, ports, mounts and probes must agree. The embedded shell scripts r
 fake zray-node.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

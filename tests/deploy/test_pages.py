@@ -1,7 +1,5 @@
 """Checks that the files, constants and messages named in the cluster docs exist."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks the deployment scripts for syntax errors, unsafe constructs and links to their docs."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

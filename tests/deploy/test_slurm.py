@@ -1,7 +1,5 @@
 """Tests the Slurm script against fake srun and scontrol commands."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

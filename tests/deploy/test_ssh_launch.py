@@ -1,7 +1,5 @@
 """Tests the ssh launcher against fake ssh and scp commands that run locally."""
 
-from __future__ import annotations
-
 import shlex
 import stat
 

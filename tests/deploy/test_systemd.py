@@ -1,7 +1,5 @@
 """Checks the systemd units with `systemd-analyze verify` and against zray-node's options."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

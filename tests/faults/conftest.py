@@ -1,7 +1,5 @@
 """The fixture that injects system call failures into the processes that a test starts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

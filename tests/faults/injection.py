@@ -11,8 +11,6 @@ test's own process is not affected::
             faults.heal()
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import shutil

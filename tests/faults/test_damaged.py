@@ -1,7 +1,5 @@
 """Tests that a node and its GCS detect, report and recover from corrupted tables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The program runs in a private mount namespace, with the node's files on a 20 MB tmpfs.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Requests must complete, running actors must continue, and everything must work afterwards.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

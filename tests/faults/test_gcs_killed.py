@@ -4,8 +4,6 @@ The test makes one call hang and kills the process in it. Each key is put once w
 the reply reveals a duplicate write, and a missing key reveals a lost one.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that init() raises a typed error and leaks no descriptor when a system call fails."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the fault injector itself: only the selected calls fail."""
 
-from __future__ import annotations
-
 import errno
 import subprocess
 import sys

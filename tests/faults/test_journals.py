@@ -1,7 +1,5 @@
 """Tests journal replicas on full and slow disks: replies and restarts wait, and nothing is lost."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ Each request must return its value or a typed error, and the node must survive. 
 everything must work, including the functions that were first used during the fault.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import time

@@ -4,8 +4,6 @@ A program uses tasks, actors, gets and puts, with small values and 1 MB arrays. 
 return its value or a typed error, and the same session must then work without errors.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import subprocess

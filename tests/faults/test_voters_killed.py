@@ -6,8 +6,6 @@ key is put once without overwrite, so the reply reveals a duplicate write, and a
 a lost one.
 """
 
-from __future__ import annotations
-
 import time
 from itertools import count
 

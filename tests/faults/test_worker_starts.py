@@ -1,7 +1,5 @@
 """Tests that tasks wait while the zygote's fork() fails, and run when it works again."""
 
-from __future__ import annotations
-
 import errno
 
 import psutil

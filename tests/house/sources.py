@@ -3,8 +3,6 @@
 The symlinks zray/brokers and zray/actors are not followed, so each file appears once.
 """
 
-from __future__ import annotations
-
 import ast
 import gc
 import os

@@ -1,7 +1,5 @@
 """Tests the names that `import zray` exports, and the cost of the import."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import pkgutil

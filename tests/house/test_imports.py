@@ -4,8 +4,6 @@ The rules cover the layers, the separation of brokers and actors, the libraries 
 package may use, and the purity of the state machines.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from dataclasses import dataclass

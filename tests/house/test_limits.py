@@ -1,7 +1,5 @@
 """Every limit is declared with its behaviour, has a mark, and has a test that reaches the mark."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Checks the message tables against the code that uses them and against the generated docs."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

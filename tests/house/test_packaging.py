@@ -4,8 +4,6 @@ The builds use a copy of the project, because a leftover build/ directory would 
 wheel.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -5,8 +5,6 @@ belongs in tests/whitebox. Shared observations without a public equivalent belon
 tests/probes.py.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

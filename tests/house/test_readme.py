@@ -5,8 +5,6 @@ expected output, in which "..." matches anything. The README's shell commands ru
 that other tests cover.
 """
 
-from __future__ import annotations
-
 import doctest
 import os
 import re

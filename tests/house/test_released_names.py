@@ -4,8 +4,6 @@ released_names.txt has one on each line. After a release, add that release's nam
 `python -m tests.house.test_released_names` prints them. Other tests check what the names do.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 from collections.abc import Iterator

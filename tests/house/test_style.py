@@ -1,7 +1,5 @@
 """Checks the rules of docs/internals/style.md that ruff does not check."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

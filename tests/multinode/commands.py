@@ -1,7 +1,5 @@
 """Runs zray-node commands and parses their JSON output."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from typing import Any

@@ -1,7 +1,5 @@
 """Fixtures for tests with several real nodes on this machine."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The node advertises the proxy's address, so all of its inbound connections pass through it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Tasks, actors and helpers that the placement group tests share."""
 
-from __future__ import annotations
-
 import time
 
 import zray

@@ -1,7 +1,5 @@
 """Tasks, actors and helpers that the tests of object transfer share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

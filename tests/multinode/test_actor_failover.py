@@ -4,8 +4,6 @@ A task on the victim node creates the actor. tests/sim/test_actor_failover.py ha
 placements, options and orders of events.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests actors and their names when the executing node or the owner node dies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

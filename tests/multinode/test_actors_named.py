@@ -1,7 +1,5 @@
 """Tests that all nodes agree on actor names, kills and restarts."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

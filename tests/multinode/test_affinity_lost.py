@@ -1,7 +1,5 @@
 """Tests tasks and actors with node affinity when their node dies."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the commands that restore a cluster from a backup or from one voter's tables."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the delivery and order of calls to remote actors under load."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

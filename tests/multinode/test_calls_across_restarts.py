@@ -5,8 +5,6 @@ logs each call with its incarnation. tests/sim/test_node_deaths.py also drains t
 without retries.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests zray.cluster_utils.Cluster and the address "auto", as Ray's test suites use them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests collective operations between five ranks on three nodes."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Tasks must be retried, and all resources must be released. tests/sim/test_node_d
 other options and victims.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

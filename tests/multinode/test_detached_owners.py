@@ -1,7 +1,5 @@
 """A detached actor owns what it creates and its constructor's arguments; its driver does not."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

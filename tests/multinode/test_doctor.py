@@ -1,7 +1,5 @@
 """Tests the checks of `zray-node doctor` for ports, keys, clocks and versions on real nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests draining a node with `zray-node drain`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

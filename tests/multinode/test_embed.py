@@ -1,7 +1,5 @@
 """Tests calls from another node to an object that an embedded program serves."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import time

@@ -1,7 +1,5 @@
 """Tests a gateway as a production server, with actors on its own node and on another one."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import itertools

@@ -1,7 +1,5 @@
 """Tests cluster-wide names and key-value pairs, and failures of the GCS process and of nodes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

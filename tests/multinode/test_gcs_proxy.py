@@ -4,8 +4,6 @@ A driver on another node writes unique keys while the GCS process is killed, or 
 is reset or stalled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

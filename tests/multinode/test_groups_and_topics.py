@@ -1,7 +1,5 @@
 """Tests actor groups and topics on three nodes, across jobs, and when a node is lost."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

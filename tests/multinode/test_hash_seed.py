@@ -1,7 +1,5 @@
 """Tests that all workers of a cluster share a hash seed, and so iterate sets in the same order."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

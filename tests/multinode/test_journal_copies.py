@@ -3,8 +3,6 @@
 tests/sim/test_journal_copies.py removes the nodes of such actors in other ways and orders.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that the shards of KeyedActors keep their databases while nodes come and go."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

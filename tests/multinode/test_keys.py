@@ -1,7 +1,5 @@
 """Tests revoking a node's key while the cluster runs."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the replication of lineage to other nodes, and the sealing of a dead node's replica."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import zray

@@ -1,7 +1,5 @@
 """Tests the distribution of the load table, and scheduling while the GCS is unavailable."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -3,8 +3,6 @@
 Network partitions are tested in tests/netns.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

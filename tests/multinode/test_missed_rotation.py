@@ -1,7 +1,5 @@
 """A member that misses the rotation of the head's key is told so, and so is the operator."""
 
-from __future__ import annotations
-
 import json
 
 from tests.cluster.nodes import Place

@@ -1,7 +1,5 @@
 """Tests when a node fetches an object, and when it does not need to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

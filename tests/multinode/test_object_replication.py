@@ -4,8 +4,6 @@ The objects are large, and no task can reconstruct them. The killed node is neit
 driver's node.
 """
 
-from __future__ import annotations
-
 import gc
 from threading import Event
 from typing import Any

@@ -3,8 +3,6 @@
 Object loss is tested in test_objects_lost.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

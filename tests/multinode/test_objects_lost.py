@@ -1,7 +1,5 @@
 """Tests objects on nodes that are killed or whose store is full."""
 
-from __future__ import annotations
-
 import socket
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests that the output of remote tasks and actors reaches their driver."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

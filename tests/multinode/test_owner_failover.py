@@ -4,8 +4,6 @@ Workers on the victim node submit tasks, and the driver holds the references.
 tests/sim/test_node_deaths.py has values that were put, and drains.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 After each test, all resources must be free again.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import Counter

@@ -3,8 +3,6 @@
 tests/sim/test_placement_groups.py kills drivers, nodes and the GCS at other moments.
 """
 
-from __future__ import annotations
-
 import zray
 from tests.multinode.groups import (
     WAIT_S,

@@ -3,8 +3,6 @@
 Forwarders on the loopback interface simulate NAT.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from typing import Any

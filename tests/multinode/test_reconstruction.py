@@ -1,7 +1,5 @@
 """Tests lineage reconstruction after the death of the node that had the only copies."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any

@@ -4,8 +4,6 @@ Each node has one unit of "seat". The node with the object is killed, and the wa
 other node's unit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

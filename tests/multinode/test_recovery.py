@@ -4,8 +4,6 @@ With survives="node", the owner node has a replica of the journal.
 tests/sim/test_journal_copies.py has more cases.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -4,8 +4,6 @@ A remote driver starts its own node without resources, unless a node of the clus
 its machine.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

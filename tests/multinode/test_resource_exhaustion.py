@@ -1,7 +1,5 @@
 """Tests a head with a full disk, and nodes that run out of file descriptors."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import threading

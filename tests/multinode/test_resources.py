@@ -3,8 +3,6 @@
 Nodes that join or die are tested in test_resources_change.py.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import zray

@@ -1,7 +1,5 @@
 """Tests requests that become feasible or infeasible as nodes join and die."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import zray

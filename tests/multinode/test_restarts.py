@@ -1,7 +1,5 @@
 """Tests named actors when nodes restart in their old directories."""
 
-from __future__ import annotations
-
 import os
 import signal
 from functools import partial

@@ -3,8 +3,6 @@
 tests/sim/test_revival.py has more orders in which nodes leave and return.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Tests spillback, scheduling strategies, and the behavior of tasks and actors on remote nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests that calls between journaled actors take effect exactly once when nodes are lost."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from typing import Any

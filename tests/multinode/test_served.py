@@ -3,8 +3,6 @@
 The program runs on the first node, or connects as a remote driver.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Shards spread over nodes that join, and timers keep their pace on those nodes' clocks."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

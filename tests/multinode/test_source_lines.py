@@ -1,7 +1,5 @@
 """Tests that remote tracebacks show source lines that exist in no file, as in a notebook."""
 
-from __future__ import annotations
-
 import linecache
 from typing import Any
 

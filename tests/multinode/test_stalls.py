@@ -1,7 +1,5 @@
 """Real nodes that are paused with SIGSTOP, and the settings `lease_s` and `grace_s`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests the zray-node commands start, status, stop and keygen with several nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 Dead and unresponsive nodes are tested in test_state_lost.py.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the state API when a node is dead or unresponsive."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

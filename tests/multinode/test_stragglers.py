@@ -1,7 +1,5 @@
 """Tests that a straggler gets a speculative attempt on another node."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Tests watches, restart policies and `zray-node kill` on three nodes."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests zray.testing.Cluster, TestNode and the pytest fixture through their public API."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

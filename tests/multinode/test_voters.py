@@ -1,7 +1,5 @@
 """Tests a cluster of three voters through the death of its head and through a power loss."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs the mutants, and reports those that survive or whose test cannot run."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Mutants that lose something when an actor comes back under a new id."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 ADDRESSES = (

@@ -1,7 +1,5 @@
 """Mutants of the blocking analysis, of its warnings, and of waits in a library's greenlet."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _ANALYSIS = "tests/actors/recovery/test_blocking_analysis.py::"

@@ -1,7 +1,5 @@
 """Faults in the direct links between the processes of two nodes."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _TABLE = "zray/net/link_table.py"

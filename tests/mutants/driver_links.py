@@ -1,7 +1,5 @@
 """Faults in the links between remote drivers."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _LINKS = "tests/zray/net/test_peer_links.py -k "

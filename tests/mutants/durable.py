@@ -1,7 +1,5 @@
 """Mutants of durable actors, upgrades and keyed actors."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _JOURNAL = "tests/zray/journal/test_durable_journal.py::"

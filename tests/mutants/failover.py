@@ -1,7 +1,5 @@
 """Mutants of the failover of an owner node."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _COPIES = "tests/brokers/journals/test_journal_replication.py::"

@@ -1,7 +1,5 @@
 """Mutants of the renewal of subscriptions, and of the turns on a link."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _RENEWALS = "tests/whitebox/cluster/test_topic_renewals.py -k "

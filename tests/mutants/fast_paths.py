@@ -1,7 +1,5 @@
 """Mutants of the fast paths for streams of tasks and calls."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _MAILBOX = "tests/property/test_mailbox_machine.py"

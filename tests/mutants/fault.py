@@ -1,7 +1,5 @@
 """The record that describes one mutant."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """The list of all mutants, beginning with those of the GCS's storage and state machine."""
 
-from __future__ import annotations
-
 from tests.mutants.addresses import ADDRESSES
 from tests.mutants.backlog import BACKLOG
 from tests.mutants.blocking import BLOCKING

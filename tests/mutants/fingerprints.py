@@ -1,7 +1,5 @@
 """Faults that take a repeat for another call, or an equal value for a different one."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _CALLS = "tests/cluster/test_same_call.py -k "

@@ -1,7 +1,5 @@
 """Mutants of the commit watchdog, of owned arguments and of the detection of stale journals."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _BLOCKED = "tests/cluster/test_blocked_later_calls.py -k "

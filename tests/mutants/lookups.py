@@ -1,7 +1,5 @@
 """Mutants of the lookups of resumed actors, and of methods that run on after their deadlines."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _ORDER = "tests/whitebox/cluster/test_creation_order.py -k "

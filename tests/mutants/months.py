@@ -1,7 +1,5 @@
 """Mutants of the handling of slow disks, clocks, new nodes, job files and key rotations."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _SLOW_DISKS = "tests/sim/test_voters.py::test_slow_syncs_only_delay_writes"

@@ -1,7 +1,5 @@
 """Mutants that make the code of users behave differently than in plain Python."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 PLAIN_PYTHON = (

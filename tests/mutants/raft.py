@@ -1,7 +1,5 @@
 """Mutants of Raft: elections, terms, commitment and snapshots."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _TERMS = "tests/brokers/gcs/test_raft_terms.py::"

@@ -1,7 +1,5 @@
 """Mutants of actor recovery: the journal, replay, deduplication and replication."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _REPEATED = "tests/cluster/test_repeated_calls.py::"

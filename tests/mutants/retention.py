@@ -1,7 +1,5 @@
 """Mutants of the collection of code, and of the pruning of dead nodes."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _STORED = "tests/whitebox/multinode/test_stored_code.py::"

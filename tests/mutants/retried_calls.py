@@ -1,7 +1,5 @@
 """Mutants that mismatch, repeat or lose the calls of a retried task."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 RETRIED_CALLS = (

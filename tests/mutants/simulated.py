@@ -1,7 +1,5 @@
 """Mutants of keyed actors and of the peer links, which the simulation's sweeps must catch."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _BANK = "tests/sim/test_shards.py::test_the_money_of_a_bank_of_keys_adds_up"

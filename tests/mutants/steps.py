@@ -1,7 +1,5 @@
 """Mutants of steps, and of the methods that outlive their callers."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 STEPS = (

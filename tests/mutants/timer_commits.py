@@ -1,7 +1,5 @@
 """Mutants of the shortcuts of timers, stored references and calls between keys."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _TESTS = "tests/sim/test_timer_commits.py -k "

@@ -1,7 +1,5 @@
 """Mutants of deadlines, timers, batches and deadlock warnings."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _DEADLINES = "tests/cluster/test_deadlines.py -k "

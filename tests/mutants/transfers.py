@@ -1,7 +1,5 @@
 """Faults of lanes, of the plain port, and of the scheduler's shortlist."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _MODEL = "tests/brokers/transfer/test_lanes.py"

@@ -1,7 +1,5 @@
 """Violations of the value contract, each of which a random program must find."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _TEST = "tests/differential/test_differential.py -k "

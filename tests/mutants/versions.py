@@ -1,7 +1,5 @@
 """Faults that mix two versions of a program's code, or two attempts of a task."""
 
-from __future__ import annotations
-
 from tests.mutants.fault import Fault
 
 _MODEL = "tests/brokers/objects/test_attempts.py"

@@ -5,8 +5,6 @@ are GCS voters. `hosts` is an empty network for separate hosts. The tests are sk
 cannot be created.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

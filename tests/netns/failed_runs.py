@@ -1,7 +1,5 @@
 """Keeps the histories and logs of a fault test that has failed, because it may not fail again."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

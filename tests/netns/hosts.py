@@ -10,8 +10,6 @@ A host sees the system's files, the clone and the interpreter. Its home survives
 temporary folders do not. The test reaches a host's files through ``Host.path``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

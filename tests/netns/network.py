@@ -9,8 +9,6 @@ addresses. Namespaces have no names: each belongs to a process that exits at the
 so a killed test leaves none behind.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

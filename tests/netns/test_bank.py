@@ -1,7 +1,5 @@
 """A short run of the bank checker, with one fault of each main kind."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests a gateway's bridges with plain ZeroMQ programs on another host."""
 
-from __future__ import annotations
-
 import zmq
 
 from tests.netns.hosts import NODE_DIRECTORY, Hosts

@@ -4,8 +4,6 @@ The hosts have the addresses of those pages. They have no sshd, so `ssh` and `sc
 that work in the other host's home directory.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the test hosts are separate and that their faults happen, as other tests assume."""
 
-from __future__ import annotations
-
 from tests.netns.hosts import Host, Hosts
 from tests.netns.network import LAN, ROUTER
 

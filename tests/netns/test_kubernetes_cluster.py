@@ -3,8 +3,6 @@
 `scripts/test --long` installs conda-forge's kubernetes-server, kubernetes-client and etcd for this.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A short run of the seeded fault test, and tests that its model notices violations."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests import link_modes

@@ -1,7 +1,5 @@
 """Tests what a node on another host does while it cannot reach the GCS."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

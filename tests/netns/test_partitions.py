@@ -4,8 +4,6 @@ Callers must get the right error in time, an actor must never run beside its rep
 cluster must recover after the partition heals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

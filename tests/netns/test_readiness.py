@@ -1,7 +1,5 @@
 """Runs `zray-node status --ready` on a new node, while a slow link delays its copies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

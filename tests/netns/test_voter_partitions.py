@@ -4,8 +4,6 @@ Writes must resume quickly and apply exactly once. An actor that is partitioned 
 never run beside its replacement, and the partitioned node must rejoin as a follower.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 Usage: wire.py TAP TAP DELAY_S LOSS. As a thread of the test, it would wait for the GIL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

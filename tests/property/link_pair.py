@@ -4,8 +4,6 @@ Nothing moves until a test moves it. A message passes the sender's `stream` to i
 the receiver's `relay`; or it passes a `Wire`. The reference model is a list of the sent messages.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import deque

@@ -4,8 +4,6 @@ SimulatedNode runs a real scheduler's commands as brokers/handlers/spillback.py 
 Messages are in FIFO order per pair of nodes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

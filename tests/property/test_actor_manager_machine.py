@@ -5,8 +5,6 @@ be placed twice, be forgotten or exceed its restarts, and every grant must be re
 lookup by name must keep an actor alive.
 """
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule

@@ -1,7 +1,5 @@
 """Tests the allocator against a Hypothesis model of allocated and touched pages."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

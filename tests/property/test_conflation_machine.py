@@ -1,7 +1,5 @@
 """Tests conflation against random sequences of messages and answers."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -4,8 +4,6 @@ An object and its extents must live exactly as long as it is referenced, and a m
 not move.
 """
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule

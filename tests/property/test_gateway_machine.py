@@ -4,8 +4,6 @@ Clients call, cancel, stop reading and reconnect under the same routing id. Look
 fail, and calls return, raise, yield or die. The limits are small so that the test reaches them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import ExitStack
 from typing import Any

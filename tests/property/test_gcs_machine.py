@@ -4,8 +4,6 @@ Transactions, watches, compaction, checkpoints and restarts run in any order. Th
 the contract in zray.brokers.storage.store with dictionaries.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

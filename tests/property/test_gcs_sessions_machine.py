@@ -1,7 +1,5 @@
 """Tests exactly-once GCS commands under arbitrary network faults and crashes."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections import Counter

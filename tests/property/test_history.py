@@ -3,8 +3,6 @@
 A brute-force search over all orders serves as the reference.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests two link tables against a list of the sent messages, under faults and interrupts."""
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule

@@ -4,8 +4,6 @@ Results arrive late, twice or never, and releases are delayed. After both proces
 the object directory and all their tables must be empty.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the resend log against a dict of messages, and the parser of a link against its encoder."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import pytest

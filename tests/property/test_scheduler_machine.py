@@ -4,8 +4,6 @@ Each task must be queued once, on one worker, or finished. No resource may be gr
 task that fits must be dispatched or have a worker starting.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import settings

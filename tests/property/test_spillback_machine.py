@@ -4,8 +4,6 @@ Each open task must be in exactly one place, and resources and leases must stay 
 end, all tasks must finish and all leases must be returned.
 """
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule

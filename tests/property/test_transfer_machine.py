@@ -4,8 +4,6 @@ After quiescence, every pull must have ended with correct bytes or an error, and
 may leak.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the growth factor, which compares the unit cost at the largest size and at a tenth."""
 
-from __future__ import annotations
-
 import pytest
 
 from scripts.bench.curve import Curve, Growth

@@ -1,7 +1,5 @@
 """Tests the benchmark summary: its rows, its budget checks, and its update of the README."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 A fake interpreter records the pip commands. The files that name versions must also agree.
 """
 
-from __future__ import annotations
-
 import subprocess
 import tomllib
 from pathlib import Path

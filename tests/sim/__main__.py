@@ -4,8 +4,6 @@ Prints event counts, the number of seeds that passed, and the trace of the lowes
 run continues after a failure, because the failure rate shows how rare a bug is.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

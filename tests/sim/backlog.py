@@ -5,8 +5,6 @@ yields, and then drains it. The *gate* is a task that ends when the drain begins
 up waits for it. tests/whitebox/test_backlog.py crosses the three tables.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -7,8 +7,6 @@ the final statements. A run draws its orders, steps and faults from the selected
 The program uses only zray's public API, so it does not depend on how shards are built.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -4,8 +4,6 @@ A method that a teller may cancel books its debit and sends its credit without a
 them, because a cancelled method keeps what it has done.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from itertools import count

@@ -5,8 +5,6 @@ entries on the target. Money is conserved if each order has both halves or neith
 exception is a call that zray has undone after it had waited for its second half.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ machine requests overdue chunks again. A chunk is read from the sender's memory 
 which checks that its extent stays allocated for the whole zero-copy send.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

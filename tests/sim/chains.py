@@ -5,8 +5,6 @@ references. The driver drops most of the intermediate objects and gets the rest.
 reconstructed while the driver's node lives, so any error is a failure.
 """
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING, Any
 

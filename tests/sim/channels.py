@@ -3,8 +3,6 @@
 As on a unix socket, a message that a process has written survives the death of that process.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import deque

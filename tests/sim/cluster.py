@@ -6,8 +6,6 @@ ran and how long it waited. It compares three placement policies: zray's bottom-
 random placement, and a central scheduler with a service time per decision. It injects no faults.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import deque

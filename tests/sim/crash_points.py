@@ -4,8 +4,6 @@ A kill at a random time nearly always hits a process that is waiting, and misses
 around a journal write or a reply.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Protocol
 

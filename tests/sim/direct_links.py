@@ -5,8 +5,6 @@ zray/net/link_sockets.py. A connection carries ordered bytes in arbitrary chunks
 network with its partitions. Three messages of one byte stand for the TLS handshake.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections import deque

@@ -6,8 +6,6 @@ removals. SimTables commits atomically, as LMDB does. DiskFaults selects the dis
 the power fails.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Sequence
 from itertools import chain

@@ -5,8 +5,6 @@ references, and cancels tasks. At the end it gets every reference that it still 
 accepted only if a fault, a cancellation or the task's own script explains it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

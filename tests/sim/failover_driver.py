@@ -5,8 +5,6 @@ error is a failure unless the run had faults other than this driver's kills, whi
 that each failover can complete.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.sim.journal_driver import JournalDriver

@@ -5,8 +5,6 @@ Faults never draw from the world's RNG, and each has its own seed. The shrinker 
 one fault without changing the other faults or the programs.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ routing id. A client that stays connected must get exactly one reply per call, w
 die. Cancellation does not stop a running call, and a cancelled call still gets a reply.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

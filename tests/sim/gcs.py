@@ -9,8 +9,6 @@ Raft is not simulated here (see voters.py). If several nodes are voters, they sh
 state, and the GCS resumes on another voter after an election delay.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections import deque

@@ -5,8 +5,6 @@ crash and repeat their calls when retried. Each call appends a row and returns i
 reply_oracle.py checks. An error is accepted only if a node fault has lost the journal or a reply.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Container

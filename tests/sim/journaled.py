@@ -6,8 +6,6 @@ its position, so a call never blocks. The worker can be killed at each step of t
 (crash_points.py).
 """
 
-from __future__ import annotations
-
 import fcntl
 import threading
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ All processes share one interpreter. A context switch therefore exchanges the mo
 belong to a process, and the thread-local ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -4,8 +4,6 @@ The real replication and failover code runs on top of them. Unlike the real logs
 limit and never drop a record.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -5,8 +5,6 @@ SimDealers and SimRouter replace the ZeroMQ sockets below them. SimRelaySender r
 remote processes to local ones.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence

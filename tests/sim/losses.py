@@ -6,8 +6,6 @@ depends on was hit. A fault between two nodes must not affect a third. The oracl
 nodes' metadata, because that is under test.
 """
 
-from __future__ import annotations
-
 from zray.protocol.ids import node_of, owner_of
 
 LOST_KINDS = ("ObjectLostError", "OwnerDiedError")

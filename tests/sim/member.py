@@ -5,8 +5,6 @@ only I/O and randomness. Sockets, keys, supervision of the GCS process and the s
 simulated, and have their own tests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Mapping

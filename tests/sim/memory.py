@@ -4,8 +4,6 @@ Extents and spill files are dict entries, and the spill thread's jobs are events
 removes its entry, which exposes any use after free.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

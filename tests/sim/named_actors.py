@@ -5,8 +5,6 @@ over several log entries, possibly under different leaders. At the end, the acto
 must be all dead or all alive, no dead actor may hold a name, and no cleanup may remain.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

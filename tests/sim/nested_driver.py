@@ -5,8 +5,6 @@ that node dies, its successor takes over the metadata and reconstructs the lost 
 a failure if the only fault was the death of one node that had a successor.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.chains import ChainDriver

@@ -4,8 +4,6 @@ As with TCP and ZMTP, a stream never reorders or duplicates messages. A partitio
 back until it heals. A broken stream loses a random suffix of the messages in flight.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

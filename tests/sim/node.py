@@ -4,8 +4,6 @@ SimNode inherits all message handlers and state machines. It replaces only the I
 checks the invariants of the state machines as it runs.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -5,8 +5,6 @@ groups. It stores references in actors and reads them back, so that references t
 and jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

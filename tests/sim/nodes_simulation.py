@@ -6,8 +6,6 @@ a referenced object is freed, two actors share a name, or a resource leaks. A ru
 the seed and the code.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 from collections.abc import Callable

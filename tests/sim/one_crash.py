@@ -3,8 +3,6 @@
 A driver on the head and its tasks call journaled actors on any node.
 """
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

@@ -4,8 +4,6 @@ The sessions tolerate some duplicates and losses, so the result of a program wou
 is allowed only if one of the two nodes has lost the other.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

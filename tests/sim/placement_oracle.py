@@ -5,8 +5,6 @@ resources, that a task without retries runs at most once, that hard placement co
 only one incarnation of an actor runs at a time, and that each name has one actor.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.scripts import PURE, kind_of

@@ -6,8 +6,6 @@ messages, and reconciles after the grace period. There are no threads: the main 
 generator that yields Wait objects.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from typing import TYPE_CHECKING, Any

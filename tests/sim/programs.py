@@ -3,8 +3,6 @@
 The code of a scenario must call these functions instead of those of `time`, `os` and `random`.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """A simulated node for real drivers and workers, with real shared memory and local tables."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Callable

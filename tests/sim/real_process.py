@@ -5,8 +5,6 @@ These processes run everything above the sockets: CoreWorker with its I/O thread
 loop, the executors, the journals and the shards.
 """
 
-from __future__ import annotations
-
 import signal
 from collections import deque
 from collections.abc import Callable

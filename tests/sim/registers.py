@@ -4,8 +4,6 @@ All nodes put, get, swap and delete a few shared keys, and tests/history.py chec
 history. A failed operation is indeterminate: it may have taken effect, or may do so later.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import count
 from typing import Any, Protocol

@@ -5,8 +5,6 @@ starts, every reply that a caller has received must match the position of its ro
 rows must appear exactly once and in order. The oracle reads neither journals nor node state.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -5,8 +5,6 @@ previous round's revival. The nodes restart in their directories. The actor must
 name, never run twice at a time, and have every row whose reply a driver has received.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from functools import partial

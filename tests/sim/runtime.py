@@ -4,8 +4,6 @@ It mirrors zray/client/core_worker.py without pickling, and leaves all decisions
 Session.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any

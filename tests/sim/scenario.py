@@ -16,8 +16,6 @@ docs/internals/simulation.md says what is real, and programs.py has what a task 
 instead of `time` and `os`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

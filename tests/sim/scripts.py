@@ -6,8 +6,6 @@ get can be checked. A running script draws no random numbers, so a retry behaves
 attempt.
 """
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING, Any
 

@@ -5,8 +5,6 @@ handles a request to end an actor only between calls, and eventually closes its 
 never restart.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -5,8 +5,6 @@ moves to shared memory in the middle of a batch. The driver drops its reference 
 submitting.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -5,8 +5,6 @@ transcript() keeps the major events, the lines about the processes and objects t
 and the end of the trace.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ simulate(seed) raises SimulationFailedError with a trace if an invariant is viol
 returns a wrong value, or a resource leaks. A run depends only on the seed and the code.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 

@@ -4,8 +4,6 @@ A voter's step runs in a greenlet, which a slow sync suspends. The voter meanwhi
 heartbeat thread of a GCS process does, and defers all other messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

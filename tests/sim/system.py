@@ -8,8 +8,6 @@ that belong to a process.
 Files are real, in a temporary directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

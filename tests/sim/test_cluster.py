@@ -3,8 +3,6 @@
 All times are virtual.
 """
 
-from __future__ import annotations
-
 from itertools import product
 from statistics import median
 

@@ -3,8 +3,6 @@
 The test fails if no seed reaches the crash point.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.crash_points import NODE_POINTS, WORKER_POINTS

@@ -1,7 +1,5 @@
 """Checks that the simulated lineage logs assign the same positions as the real ones."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

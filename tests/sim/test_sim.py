@@ -3,8 +3,6 @@
 ``--seed N`` runs one seed, and scripts/sim runs thousands.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

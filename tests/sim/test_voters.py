@@ -1,7 +1,5 @@
 """Runs the Raft simulation over many seeds; scripts/sim --voters runs more."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

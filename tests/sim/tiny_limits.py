@@ -3,8 +3,6 @@
 The seed alone selects the limits. After a failure, the report names those that it needs.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import TypeVar

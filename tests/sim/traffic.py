@@ -7,8 +7,6 @@ stalled for less than a lease. Calls in lockstep take direct links. None of that
 reorder or change anything.
 """
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import Any

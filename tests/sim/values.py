@@ -1,7 +1,5 @@
 """Encodes the simulation's values and errors in the wire format of results, without pickle."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

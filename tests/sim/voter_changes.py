@@ -4,8 +4,6 @@ ChurnWorld removes and adds voters during the usual faults. The scripted scenari
 off permanently, and then require the remaining voters to commit a write.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from typing import Any

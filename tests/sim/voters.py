@@ -9,8 +9,6 @@ node may be declared dead while its lease is valid. At the end, every acknowledg
 been applied exactly once, all tables must be equal, and the history must be linearizable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import random

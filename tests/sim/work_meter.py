@@ -4,8 +4,6 @@ All processes of a scenario share one thread, so one trace function sees the dri
 the nodes and the GCS. A loop inside a builtin, such as the copy of a list, counts as one line.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter

@@ -5,8 +5,6 @@ are the scripts of scripts.py, which yield where Python code would block, so thi
 TaskExecutor, CallExecutor and ValueIO. Journaled actors run the real executors too (journaled.py).
 """
 
-from __future__ import annotations
-
 import mmap
 import random
 import threading

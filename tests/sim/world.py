@@ -5,8 +5,6 @@ Messages between two processes are FIFO with random delays, so different pairs o
 A crash loses a random suffix of the sender's messages in flight.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import random

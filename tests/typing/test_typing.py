@@ -4,8 +4,6 @@ The accepted programs must have no errors. The refused program must have errors 
 marked lines.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import shutil

@@ -4,8 +4,6 @@ These tests forge messages, inject interrupts, patch constants or count internal
 change with the design. Each subdirectory reuses the fixtures of the end-to-end suite of its name.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

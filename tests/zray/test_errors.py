@@ -1,7 +1,5 @@
 """Tests the exception hierarchy, its pickling and docs, and TaskError's wrapping."""
 
-from __future__ import annotations
-
 import inspect
 import pickle
 import traceback

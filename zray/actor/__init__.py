@@ -10,8 +10,6 @@ kill.py             zray.kill()
 upgrade.py          zray.upgrade()
 """
 
-from __future__ import annotations
-
 import inspect
 import time
 from functools import cached_property, partial

@@ -4,8 +4,6 @@ The node of a remote driver exits with it, and its key may not write to the GCS.
 the cluster therefore creates the driver's detached actors and changes its placement groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Creates durable actors. Their workers' side is in actors/recovery/durability.py."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Actor handles and their methods: calls, pickling, and the lookup by name."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The caller's side of zray.kill(). A node kills an actor, and a shard kills one of its keys."""
 
-from __future__ import annotations
-
 import contextlib
 
 from zray import errors

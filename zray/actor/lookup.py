@@ -15,8 +15,6 @@ A method may create the actor itself if the lookup fails. Such a name is recorde
 *on demand*, and no lookup waits for it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from hashlib import blake2b

@@ -9,8 +9,6 @@ A task or an actor means the directory on its own machine, unless another machin
 state. The GCS records the machine of each actor, so that an absent machine is an error.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -6,8 +6,6 @@ reaches __getattr__. For those names, ``handle.__repr__()`` stays local and
 ``handle.__repr__.remote()`` calls the actor.
 """
 
-from __future__ import annotations
-
 import inspect
 from functools import partial
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """The caller's side of zray.upgrade(). The actor's side is actors/lifecycle/upgrade.py."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os

@@ -1,7 +1,5 @@
 """Puts the alias on the import path of a driver, a worker and their subprocesses."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import MutableMapping

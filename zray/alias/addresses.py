@@ -5,8 +5,6 @@ address only identifies a cluster. The connection is zray's own: a private socke
 or a link with the cluster's keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from urllib.parse import urlsplit

@@ -3,8 +3,6 @@
 Scripts parse the output of `ray status` and `ray job`, so those lines have Ray's form.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@
 `ray` itself is a separate module, because its version is one of Ray's.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import sys

@@ -3,8 +3,6 @@
 Both hooks are in one finder at the end of sys.meta_path, so they cost a normal import nothing.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from importlib.machinery import ModuleSpec

@@ -1,7 +1,5 @@
 """ray.job_submission, as a client of zray's detached jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import contextlib

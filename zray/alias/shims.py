@@ -4,8 +4,6 @@ Each shim gives a true answer for zray, or raises. MODULES and REEXPORTS, at the
 assign the shims to Ray's modules.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle

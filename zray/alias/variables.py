@@ -1,7 +1,5 @@
 """Translates Ray's environment variables into zray's settings, if the alias is active."""
 
-from __future__ import annotations
-
 import json
 import os
 import warnings

@@ -9,8 +9,6 @@ so the queue always looks short and never empties. If a backlog outlasts its for
 standing queue, and the workers are doubled until it is gone.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reads and validates the node types, from the command line or from a TOML file."""
 
-from __future__ import annotations
-
 import difflib
 import json
 import os

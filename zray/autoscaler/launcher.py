@@ -1,7 +1,5 @@
 """Runs the providers in threads, and issues and revokes the key of each launch."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

@@ -7,8 +7,6 @@ The lock is a sequence of epochs, each created with put-if-absent. The highest e
 for as long as its creator's connection to its node lasts, so a crash frees the lock at once.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The autoscaler's metrics for Prometheus, by which a platform such as Kubernetes scales."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from prometheus_client import CollectorRegistry, start_http_server

@@ -4,8 +4,6 @@ A lost connection is handled as a crash is: the loop drops all its state, takes 
 adopts the launches in the ledger.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

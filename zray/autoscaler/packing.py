@@ -1,7 +1,5 @@
 """Packs demand into existing nodes first and into new nodes after that, by first-fit decreasing."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

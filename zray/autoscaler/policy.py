@@ -11,8 +11,6 @@ A launch goes through these states. Only a launch without a node in the cluster 
         └───────(failed or not wanted)─────────────┘
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ A provider knows a node only by the name of its launch, so a restarted autoscale
 that it might not have recorded. All methods block, and stop() is idempotent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

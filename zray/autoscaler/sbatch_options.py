@@ -4,8 +4,6 @@ sbatch refuses two options for the same resource, and an option overrides its SB
 zray therefore requests a resource only if the user has not done so in any spelling.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

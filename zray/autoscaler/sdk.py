@@ -1,7 +1,5 @@
 """request_resources(), which sets a floor for the autoscaler."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

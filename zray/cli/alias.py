@@ -1,7 +1,5 @@
 """`zray-node alias`, which installs the alias `ray` into the current environment or removes it."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """`zray-node autoscale`, with its options."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

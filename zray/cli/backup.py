@@ -1,7 +1,5 @@
 """`zray-node gcs backup` and `zray-node gcs recover`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 It always starts its own embedded node, so it never disturbs a node that is in use.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import time

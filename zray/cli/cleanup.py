@@ -4,8 +4,6 @@ The files of running nodes and of other users, and the tables of persistent node
 removed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`zray-node cluster-version`, which shows the members' releases and ends a rolling upgrade."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -4,8 +4,6 @@ rich, zmq and numpy are imported only by the commands that need them, which keep
 completion fast.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import Annotated, Any

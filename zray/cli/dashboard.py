@@ -1,7 +1,5 @@
 """`zray-node dashboard`, which serves a node's dashboard without becoming its driver."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray import errors

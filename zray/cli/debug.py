@@ -3,8 +3,6 @@
 The debugger itself runs in the worker (actors/telemetry/debugger.py).
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -4,8 +4,6 @@ Each check is a generator of findings. doctor_network.py checks ports, keys and 
 --clean (cleanup.py) changes anything.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -3,8 +3,6 @@
 The functions are pure; doctor_network.py gathers the facts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations

@@ -4,8 +4,6 @@ It examines the node that these settings would start, the node that it would joi
 of a node that is running here. It joins no cluster and changes no file.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`zray-node drain`, which asks a node to leave its cluster and follows its progress."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -1,7 +1,5 @@
 """Maps the errors of `zray-node` commands to messages and exit codes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

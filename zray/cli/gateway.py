@@ -1,7 +1,5 @@
 """`zray-node gateway`, which serves the exported actors of a running cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -3,8 +3,6 @@
 Voters are never chosen automatically, because only the operator knows which hosts will stay.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Annotated, Any

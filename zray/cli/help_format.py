@@ -1,7 +1,5 @@
 """The layout of `zray-node --help`, and the hints for users who type Ray's commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from typer.core import TyperCommand, TyperGroup

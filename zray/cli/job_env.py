@@ -1,7 +1,5 @@
 """Builds a job's runtime_env from --runtime-env, --working-dir and --env."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

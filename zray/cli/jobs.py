@@ -1,7 +1,5 @@
 """`zray-node run --detach`, `logs --job`, `wait` and `cancel`."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

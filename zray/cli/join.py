@@ -1,7 +1,5 @@
 """`zray-node keygen`, and the cluster settings of `zray-node start`: keys, host and directory."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

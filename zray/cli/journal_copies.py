@@ -1,7 +1,5 @@
 """Makes `zray-node drain` and `stop` wait until journals have a second copy."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

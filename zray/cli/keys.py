@@ -4,8 +4,6 @@ Changes are made in the key directory of a node that replicates the GCS tables. 
 them, and all other nodes apply them within a second. No command prints a secret key.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

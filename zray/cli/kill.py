@@ -1,7 +1,5 @@
 """`zray-node kill`, which ends one actor."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

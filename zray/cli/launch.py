@@ -1,7 +1,5 @@
 """`zray-node launch`, which copies a deployment template into the current directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`zray-node lineage`, which queries an object's lineage and prints it as a tree, JSON or SVG."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

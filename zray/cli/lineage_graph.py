@@ -5,8 +5,6 @@ nodes' logs and which runs it needs; lineage.py queries the nodes. The graph has
 steps, and counts those that it leaves out.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator

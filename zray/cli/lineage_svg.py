@@ -3,8 +3,6 @@
 Each step is a box, in a row for its distance from the object, with its details in a tooltip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from html import escape
 

@@ -4,8 +4,6 @@ Each step has a line with its id, kind, worker and duration. Its children are it
 actor's previous call and the submitting task. A repeated subtree is printed only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from zray.protocol.ids import is_external_process, owner_of

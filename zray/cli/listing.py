@@ -1,7 +1,5 @@
 """`zray-node list`, which prints rows of the state API as a table or as JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 import textwrap

@@ -1,7 +1,5 @@
 """`zray-node logs`, which prints the end of a log and follows it across rotations."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

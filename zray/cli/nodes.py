@@ -1,7 +1,5 @@
 """`zray-node start`, `stop` and `run`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

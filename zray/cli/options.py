@@ -1,7 +1,5 @@
 """The options that several commands of `zray-node` share, with their help."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -5,8 +5,6 @@ up, and the journals that lost a copy with it must get another, which may be on 
 problems do not count, because a rollout may be what repairs them.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

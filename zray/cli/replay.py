@@ -4,8 +4,6 @@ It can also export the journal for another machine, or compare the results with 
 code. The live actor is not affected, and the replayed calls submit no work.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

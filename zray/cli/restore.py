@@ -1,7 +1,5 @@
 """Restores or recovers GCS tables in a subprocess, because that needs the node's code."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

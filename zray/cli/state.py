@@ -1,7 +1,5 @@
 """`zray-node state`, which lists, verifies and salvages durable state without running user code."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

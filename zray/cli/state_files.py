@@ -1,7 +1,5 @@
 """Reads a durable directory, or a node's, for `zray-node state`. It never writes or unpickles."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

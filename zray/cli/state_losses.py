@@ -4,8 +4,6 @@ A damaged row may have a wrong key too, and an unreadable page has none. So only
 neighbours tell which rows can be missing or older: those of the *hole* between them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from contextlib import suppress
 

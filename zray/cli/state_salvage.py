@@ -5,8 +5,6 @@ right, and gets older copies of the others from its free pages if they are still
 is only read, and the new directory gets its name only when it is complete.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

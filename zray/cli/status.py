@@ -1,7 +1,5 @@
 """`zray-node status` and `zray-node why`, which print a node's replies as text or JSON."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

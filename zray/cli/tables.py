@@ -4,8 +4,6 @@ Users copy ids and addresses into their next command, so those stay on one line.
 folded, which loses nothing.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

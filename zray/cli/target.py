@@ -1,7 +1,5 @@
 """Finds the node through which a command reaches its cluster."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Creates, calls and kills actors: the I/O layer around session/actor_submitter.py."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager

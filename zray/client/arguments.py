@@ -10,8 +10,6 @@ trip to fetch an object. The caller keeps such eager arguments on its heap until
 finished, so they have a budget.
 """
 
-from __future__ import annotations
-
 import pickle
 import weakref
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ The reader thread wakes the loop once for all outcomes that have arrived since t
 next calls of the coroutines that resume together leave in one message for each actor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections import deque

@@ -8,8 +8,6 @@ An extent is *taken* until it is assigned to an object. It is freed if an except
 before that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable

@@ -7,8 +7,6 @@ no reference to its target. It ends with its target, and with the process or act
 A journaled actor keeps its timers in its journal too (actors/recovery/timer_table.py).
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

@@ -9,8 +9,6 @@ uploaded again when they are sent.
 brokers/handlers/code_collector.py describes the whole cycle.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

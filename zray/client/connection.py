@@ -5,8 +5,6 @@ processes directly; a stream for RPCs; and a control channel whose end of file m
 has died. Sender, Receiver and RpcClient move the data.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

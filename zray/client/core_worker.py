@@ -4,8 +4,6 @@ The name and the role are those of Ray's core worker. This class only assembles 
 them down. The constructor lists them from the bottom up: each part uses only earlier ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -4,8 +4,6 @@ Gateways send such calls, and data-only actors accept nothing else. An unsuitabl
 rejected here, so that the caller gets a clear error (docs/internals/threat-model.md, "Roles").
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray import errors

@@ -8,8 +8,6 @@ A one-way call, whose reference nobody holds, outlives the deadline that it has 
 the work that the outgoing calls of a journaled actor may need (actors/recovery/cancellation.py).
 """
 
-from __future__ import annotations
-
 import time
 from functools import lru_cache
 from heapq import heapify, heappop, heappush, heapreplace

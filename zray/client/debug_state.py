@@ -4,8 +4,6 @@ The I/O thread builds the reply. It neither runs user code nor waits for it, so 
 even if its user code hangs. A worker adds its running tasks (actors/telemetry/stack_dump.py).
 """
 
-from __future__ import annotations
-
 import linecache
 import math
 import os

@@ -7,8 +7,6 @@ outcome. While the queue is not empty, other actor calls wait for it or join it,
 order of calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Takes the direct links that the node passes to this process (zray/net/link_table.py)."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

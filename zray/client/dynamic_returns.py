@@ -4,8 +4,6 @@ The worker runs a wrapper in place of the generator. Unlike with "streaming", th
 item before the task has finished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ The GCS deletes an entry that nothing names (brokers/handlers/code_collector.py)
 process first, which then forgets the upload, so that a later use uploads the entry again.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager

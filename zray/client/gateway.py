@@ -6,8 +6,6 @@ gets a clear error. The nodes check again, because they do not trust this proces
 (docs/internals/threat-model.md, "Roles").
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NoReturn
 

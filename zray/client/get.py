@@ -3,8 +3,6 @@
 A get raises as soon as one of its references has failed, without waiting for the others.
 """
 
-from __future__ import annotations
-
 import pickle
 import time
 from bisect import bisect_right

@@ -4,8 +4,6 @@ A process has at most one CoreWorker. In a driver, the first call that needs it 
 worker installs its own. Imports are deferred, so that zmq and numpy load only when needed.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

@@ -8,8 +8,6 @@ The handover is a copy. The process keeps its calls, and the actor drops what it
 program may go on after it, as one does in a later atexit function.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -4,8 +4,6 @@ The client does not import zray.actors. A worker, or a program that serves objec
 Worker and installs itself in the Hooks of its CoreWorker. A plain driver installs nothing.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from contextvars import Context, ContextVar

@@ -5,8 +5,6 @@ must serve others and no user thread is reading. It never runs user code. If it 
 ends, and so does a worker's process.
 """
 
-from __future__ import annotations
-
 import select
 import threading
 import time

@@ -1,7 +1,5 @@
 """The settings of the job that a process submits for."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

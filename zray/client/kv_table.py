@@ -1,7 +1,5 @@
 """Reads and writes one namespace of the GCS's key-value table."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol import messages

@@ -1,7 +1,5 @@
 """Has the durable actors that end with a job write a checkpoint, from which new code can resume."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

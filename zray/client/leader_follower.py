@@ -5,8 +5,6 @@ reader hands its role to a single thread. With one shared condition variable, 64
 one actor paid seven times as much per call as four threads did.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Container

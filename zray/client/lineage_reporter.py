@@ -6,8 +6,6 @@ sends records of those in batches: half a second after the first record, or when
 queried. It holds no references and never blocks a call. Excess records are dropped and counted.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ encoded as an ordinary call at the moment when the iterable yields it. A large b
 items have in common, such as one array, is stored once and each task gets its own view of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from functools import partial
 from itertools import islice

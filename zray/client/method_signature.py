@@ -4,8 +4,6 @@ An actor handle carries one string per method, such as "/a b= *args -c **rest". 
 positional-only parameter, "-" a keyword-only one and "=" a default. Types are not checked.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache

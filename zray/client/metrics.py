@@ -4,8 +4,6 @@ Counters and histograms accumulate their changes, and gauges keep their last val
 sent half a second after the first one and at shutdown, so an update never waits for the node.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from bisect import bisect_left

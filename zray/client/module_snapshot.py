@@ -4,8 +4,6 @@ It has those that the driver has imported, the rest of their packages, and the P
 the script's folder. The archive has each file under its absolute path, and a ModuleManifest.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

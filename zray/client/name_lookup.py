@@ -1,7 +1,5 @@
 """Finds the actor that has a name, or one of the name's replicas."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Waits until objects are ready on this node, by blocking or with a callback."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 

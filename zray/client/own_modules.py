@@ -1,7 +1,5 @@
 """Inspects the modules that a driver has imported: which are the user's, and what code they run."""
 
-from __future__ import annotations
-
 import contextlib
 import marshal
 import os

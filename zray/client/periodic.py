@@ -4,8 +4,6 @@ The I/O thread runs it, or the event loop of an embedding program. It never bloc
 user code.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Both functions need the session's lock. The caller then wakes the threads that may be waiting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Resolves the placement group of a submission, and checks that its request is feasible."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray import errors

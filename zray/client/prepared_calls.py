@@ -1,7 +1,5 @@
 """The timers that no journal records (see call_timers.py). Each is a call that is ready to send."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.client.arguments import encode_arguments, plain_arguments

@@ -5,8 +5,6 @@ of those lines itself. On a terminal, all running bars share one line. Otherwise
 only when it closes.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -4,8 +4,6 @@ zray's functions take and return ids as hexadecimal strings. These classes are s
 that add the methods of Ray's ids.
 """
 
-from __future__ import annotations
-
 import os
 from typing import ClassVar, Self
 

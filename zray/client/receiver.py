@@ -5,8 +5,6 @@ the leader/followers pattern: the first waiting thread reads the transport itsel
 (leader_follower.py), and a reader that has its result promotes one of them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """Handles the node's requests to release store memory and leased workers."""
 
-from __future__ import annotations
-
 import gc
 import threading
 import time

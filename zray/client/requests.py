@@ -1,7 +1,5 @@
 """The requests of a client that its node has not yet replied to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

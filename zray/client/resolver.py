@@ -4,8 +4,6 @@ The decisions are in zray/session/actor_submitter.py. The lookups for waiting ca
 because those calls may have been made on an event loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import queue

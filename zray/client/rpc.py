@@ -4,8 +4,6 @@ The node replies in order, and the requesting thread reads the stream itself. If
 request early, the next request first reads the outstanding reply and stores it in its Request.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Collection

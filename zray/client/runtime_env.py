@@ -3,8 +3,6 @@
 runtime_env_upload.py is imported only if there are files to upload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, TypeVar

@@ -8,8 +8,6 @@ captures a remote function. persist() copies their archives to the function tabl
 never uploaded.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import tempfile

@@ -14,8 +14,6 @@ A single node takes no snapshot. A reload only gives new work other workers, whi
 They report a file that is newer than the job, and the driver warns if it runs an earlier text.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -5,8 +5,6 @@ process learns of it. Each item leaves its queue in the same atomic step that se
 interrupt neither loses nor repeats it.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Sized

@@ -7,8 +7,6 @@ Only a node that is not part of a cluster uses slabs. Another node would copy a 
 caller still appends to it, and would copy all of it for the sake of one call.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ put() keeps a small value as bytes and writes a larger one into an extent (buffe
 value stays private to this process until its reference escapes or the node asks for it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import lru_cache, partial

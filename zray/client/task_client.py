@@ -1,7 +1,5 @@
 """Submits and cancels tasks: the I/O layer around session/task_submitter.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any

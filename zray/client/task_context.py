@@ -1,7 +1,5 @@
 """Describes the task or actor call that a thread or coroutine is running."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar

@@ -5,8 +5,6 @@ session and does that itself. Futures never delay the program's exit: a future t
 then gets an error, and its callbacks do not run.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import queue

@@ -7,8 +7,6 @@ Submissions are batched. After a quiet period the first one is sent at once. Tho
 the flush timer, whose delay doubles for as long as the stream of submissions lasts.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -7,8 +7,6 @@ such as cancellations, are not printed. The code of a user's exception class nev
 No setting hides such an error altogether. The node lists it, and logs it if this process does not.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -3,8 +3,6 @@
 Both register a wait set with the session, so n outcomes cost n steps instead of n scans.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from functools import partial

@@ -10,8 +10,6 @@ Global variables count only if they are literal constants of an importable modul
 by-value code are part of its pickle, which a replay loads unchanged.
 """
 
-from __future__ import annotations
-
 import dis
 import hashlib
 import importlib.util

@@ -11,8 +11,6 @@ Nothing writes these formats any more. They nest in any order:
 - A pickle of ``[args, kwargs, arrays]``, with arrays as ``(position, dtype, shape, memory)``.
 """
 
-from __future__ import annotations
-
 import copyreg
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Its journals have such calls as unfinished calls, as timers, and in the deduplic
 their receivers. A call that runs again must therefore repeat its own calls in that form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

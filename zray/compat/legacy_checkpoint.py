@@ -4,8 +4,6 @@ Current checkpoints use zray/serialization/instance_state.py. The old pickles na
 _itself().
 """
 
-from __future__ import annotations
-
 import marshal
 from typing import Any
 from zlib import crc32

@@ -1,7 +1,5 @@
 """The checksums of calls and items in the journals of releases 0.3 and 0.4."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from io import BytesIO, StringIO

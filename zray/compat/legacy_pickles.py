@@ -1,7 +1,6 @@
 """Functions that only the stored pickles of earlier releases refer to."""
 
 # pyright: reportUnusedFunction=false
-from __future__ import annotations
 
 from contextlib import suppress
 from types import CellType, FunctionType

@@ -4,8 +4,6 @@ Their handles have only an id and a name. Such an id counts as a token, and it i
 unless the actor had been revived since. Only the name then leads to the actor.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The queries that a browser makes on demand: a list of matching actors, and one actor's view."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping

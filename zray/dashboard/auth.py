@@ -3,8 +3,6 @@
 docs/internals/threat-model.md gives the reasons for these checks.
 """
 
-from __future__ import annotations
-
 import hmac
 import ipaddress
 import re

@@ -5,8 +5,6 @@ replacing the prefix. No label contains the id of a worker or task, because each
 permanent series.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping

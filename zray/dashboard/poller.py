@@ -3,8 +3,6 @@
 Expensive and slowly changing tables are queried only in every fifth round.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray.launch.admin_client import AdminClient

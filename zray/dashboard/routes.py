@@ -1,7 +1,5 @@
 """The dashboard's HTTP routes: the static files, the event stream, queries and /metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path

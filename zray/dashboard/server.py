@@ -4,8 +4,6 @@ The server listens on a non-loopback address only with a TLS certificate. Its to
 node's private directory, and stays valid as long as that directory exists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import ipaddress

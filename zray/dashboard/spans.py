@@ -4,8 +4,6 @@ A span is [worker, function, start, duration, number of runs, whether any raised
 the clock of the queried node.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any

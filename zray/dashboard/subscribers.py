@@ -5,8 +5,6 @@ receives only the changed sections, and a full snapshot after it has missed a me
 unresponsive node is reported within three seconds, and polled until it answers again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -4,8 +4,6 @@ A section is plain data that page.js draws as it is. Nodes report cumulative cou
 and rates are differences between rounds. All times are arguments, in Unix time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any

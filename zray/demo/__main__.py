@@ -5,8 +5,6 @@ actor improves it. The order in which tasks finish never reaches the learner, so
 the learning curve.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -3,8 +3,6 @@
 The algorithm is REINFORCE with a per-step baseline, and the optimiser is Adam.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 The CSV file contains no times or host names, so the same seed gives an identical file.
 """
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ right. All functions are pure and avoid multi-threaded BLAS kernels, so they giv
 every worker.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The progress display: one line per generation and, on a terminal, two live bars."""
 
-from __future__ import annotations
-
 import os
 from types import TracebackType
 

@@ -3,8 +3,6 @@
 An episode depends only on the weights and its seed, not on the worker that plays it.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any, NamedTuple

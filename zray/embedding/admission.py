@@ -5,8 +5,6 @@ reference that holds the error, so the program handles it in its callback or awa
 failure.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The queue of callbacks that Embedded.process() runs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@ Unlike zray.init(), it starts no I/O thread, and leaves signal handlers, logging
 environment alone. Its exit hook only hands over unanswered calls, and runs no callback.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray import errors

@@ -13,8 +13,6 @@ With reconnect=True, an Embedded outlives its sessions. A lost session stays ins
 calls until reconnect.py has opened the next one, whose descriptors join the same epoll object.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -4,8 +4,6 @@ Connecting and registering names wait for the node, so they run in a thread that
 they have succeeded. The program's loop then takes the finished session over.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -3,8 +3,6 @@
 actors/embedded/service.py runs the calls. The node never stops or restarts such a worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -5,8 +5,6 @@ state.py      an alias of zray.util.state
 tqdm_ray.py   progress bars for tasks and actors, shown in the driver
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Looks up the nodes that store an object, without waiting for it or fetching it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

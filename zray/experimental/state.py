@@ -1,7 +1,5 @@
 """An alias of zray.util.state, under the import path of older Ray releases."""
 
-from __future__ import annotations
-
 import sys
 
 from zray.util import state

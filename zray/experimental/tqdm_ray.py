@@ -4,8 +4,6 @@ A worker sends its bar to the driver, which draws all bars together. Bars that s
 drew directly would overwrite each other.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

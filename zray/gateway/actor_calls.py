@@ -5,8 +5,6 @@ while the GCS is unavailable. A method handle belongs to the session in which it
 counts as dead once that session is lost.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

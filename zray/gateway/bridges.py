@@ -7,8 +7,6 @@ PUSH and PULL sockets have backpressure. An incoming bridge reads only while all
 room. An outgoing one accepts no calls while its peers take no messages.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

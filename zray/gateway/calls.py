@@ -5,8 +5,6 @@ replies that it buffers until deliver(). Each call gets exactly one final reply,
 has disconnected. docs/reference/gateway.md specifies the protocol.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence

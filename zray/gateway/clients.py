@@ -7,8 +7,6 @@ and so how many results can wait there. The window opens like TCP's in slow star
 whenever the client falls behind.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence

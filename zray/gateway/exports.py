@@ -5,8 +5,6 @@ KeyedActors, the actor is "name[KEY]" with the key in JSON. A target may end wit
 form of a URL's query: "?timeout=SECONDS&request_id=ID".
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping

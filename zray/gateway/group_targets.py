@@ -4,8 +4,6 @@ A target is tied to one view of the group. The gateway treats an outdated view l
 and looks the name up again in its thread, so the event loop never waits for the coordinator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The methods of exported KeyedActors, whose calls go to the key that their target names."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Bodies are opaque: a method receives each frame as bytes, and returns bytes or a
 protocol has no error reply, so a failed call gets no reply at all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The gateway's event loop, which connects its port, its state machine and zray.embed()."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

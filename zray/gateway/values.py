@@ -5,8 +5,6 @@ A client's MessagePack arguments are not decoded here. They are wrapped into a d
 separate frame for each array, and an error becomes a map.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ size and the last upgrade from the GCS, and adopts the surviving members by thei
 keeps the references of the dead incarnation until then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """The parts that groups and topics share, since both send one call to several actors."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar

@@ -1,7 +1,5 @@
 """ActorGroup: several actors of one class behind one handle."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import itertools

@@ -3,8 +3,6 @@
 The cluster revives only journaled actors, and the coordinator is not one.
 """
 
-from __future__ import annotations
-
 from zray.actor import ActorClass
 from zray.options.table import ActorOptions
 

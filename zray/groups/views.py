@@ -4,8 +4,6 @@ A view holds the members' handles but not the coordinator's. It is dropped as so
 outdated, even in an idle process, because it would keep removed members alive.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import os

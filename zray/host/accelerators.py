@@ -5,8 +5,6 @@ gives no index to the other GPUs, so the indexes here skip them too. Each MIG in
 An unresponsive driver delays detection by at most GPU_QUERY_TIMEOUT_S.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -4,8 +4,6 @@ Packing is reproducible: the same contents give the same bytes, so an archive is
 hash. Only regular files are read, and unpacking never writes outside the target directory.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

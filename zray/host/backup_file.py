@@ -1,7 +1,5 @@
 """The file format of a GCS backup: a header, length-prefixed parts and a checksum."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

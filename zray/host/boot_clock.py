@@ -1,7 +1,5 @@
 """A monotonic clock that, unlike time.monotonic(), also runs while the machine is suspended."""
 
-from __future__ import annotations
-
 import time
 
 RESUME_CHECK_S = 2.0

@@ -1,7 +1,5 @@
 """Traces processes to the worker that has started them while it held a device."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The free space that spilled objects and lineage leave on a disk, for journals and the GCS."""
 
-from __future__ import annotations
-
 import os
 from typing import NamedTuple
 

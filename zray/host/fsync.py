@@ -1,7 +1,5 @@
 """Makes directory entries durable, so that new and renamed files survive a power loss."""
 
-from __future__ import annotations
-
 import os
 
 

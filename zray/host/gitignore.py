@@ -4,8 +4,6 @@ pathspec translates each pattern. This module adds what pathspec lacks: matching
 character classes, and matching of one entry without its descendants.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ interpreters that they start. Without a snapshot, a lazy import from another rel
 ImportError.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -5,8 +5,6 @@ does not interleave. If the disk is full, the stream drops lines instead of rais
 their number when it can write again.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import sys

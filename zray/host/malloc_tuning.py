@@ -8,8 +8,6 @@ malloc shrinks a heap only from its top, so one live block keeps all freed memor
 therefore releases that memory itself (HeapTrimmer).
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import resource

@@ -4,8 +4,6 @@ A node holds ``node.lock`` for as long as it runs, so the lock shows whether it 
 directory that other users can write to is refused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

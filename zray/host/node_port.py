@@ -1,7 +1,5 @@
 """Remembers a node's port, so that it restarts where other nodes expect it."""
 
-from __future__ import annotations
-
 import os
 
 from zray.host.fsync import write_atomically

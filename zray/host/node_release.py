@@ -1,7 +1,5 @@
 """Detects a running node of an incompatible release, from the report in its directory."""
 
-from __future__ import annotations
-
 from zray import errors
 from zray.protocol.version import Release, own_release
 

@@ -5,8 +5,6 @@ installed. On macOS the other modules can be imported too, and starting a node o
 On Windows they cannot, so their import gives the explanation.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib.machinery import PathFinder
 from typing import Any

@@ -1,7 +1,5 @@
 """The versions of the installed packages. importlib.metadata would read a file for each one."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """File names that are not UTF-8, the length limit of socket paths, and the place of journals."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -5,8 +5,6 @@ and renames local wheels, projects and `--find-links` directories to paths that 
 inside the virtual environment (actors/runtime_env/pip_environments.py).
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import os

@@ -8,8 +8,6 @@ A missing or malformed file sets no limit. The `root` parameters let tests subst
 system.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

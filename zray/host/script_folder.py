@@ -5,8 +5,6 @@ A search adds the rest of their packages, and the files below the script's folde
 be a home directory with millions of files, so the search is best-first and has a budget.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import os

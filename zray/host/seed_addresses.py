@@ -4,8 +4,6 @@ A driver or node that starts later can thus find the cluster even if the node at
 address is gone. Former voters stay in the list, so that their addresses still identify the cluster.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Sequence

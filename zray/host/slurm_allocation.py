@@ -3,8 +3,6 @@
 A site without cgroups does not enforce an allocation, so only the job's variables describe it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

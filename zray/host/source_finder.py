@@ -5,8 +5,6 @@ therefore installs this hook, so this file imports nothing slow. A driver or a w
 the hook with a subclass (zray/serialization/module_sources.py).
 """
 
-from __future__ import annotations
-
 import os
 import site
 import sys

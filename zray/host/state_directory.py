@@ -5,8 +5,6 @@ Its journals and its GCS tables are therefore in a per-user state directory, and
 directory has symbolic links to them. Each start creates the links again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

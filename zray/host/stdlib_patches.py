@@ -3,8 +3,6 @@
 Each replacement backs a documented behaviour, and patch() installs all of them.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any, NamedTuple
 

@@ -6,8 +6,6 @@ has no seals. The functions here fall back to the C library of the running syste
 OSError if the kernel refuses a call; the caller decides how to work without it.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

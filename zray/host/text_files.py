@@ -1,7 +1,5 @@
 """Decodes UTF-8 text files, tolerating the byte order marks and no-break spaces of editors."""
 
-from __future__ import annotations
-
 import codecs
 
 _NO_BREAK = dict.fromkeys(map(ord, "\u00a0\u202f\u2007"), " ")

@@ -4,8 +4,6 @@ Otherwise a node would carry on without its spill thread, or a worker without it
 node. Crashes of user threads are left to the previous hook.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Locks that can be recovered after an interrupt. The package's docstring explains the design."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The driver's process gets the variables, modules and packages. It also gets the 
 JOB_ENV_VARIABLE, from which zray.init() passes it on to the workers.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Creates the supervisor of a detached job: at its submission, or again from its record."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

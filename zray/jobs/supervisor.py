@@ -1,7 +1,5 @@
 """The actor that runs the driver of a detached job, and stores its output and its exit code."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

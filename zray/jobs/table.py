@@ -4,8 +4,6 @@ A job's output is a sequence of chunks of a fixed size, of which only the last o
 record is written after the chunks, and says how many bytes are valid.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

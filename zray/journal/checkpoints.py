@@ -8,8 +8,6 @@ shard's references. A header may have only their changes since the previous chec
 checkpoint of an incarnation, and the first after the journal's start, have them whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 

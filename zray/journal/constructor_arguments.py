@@ -5,8 +5,6 @@ it. The journal keeps that of the creation. Only numbers appear in it as they ar
 may be a secret.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from inspect import Signature
 from numbers import Real

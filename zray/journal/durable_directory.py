@@ -12,8 +12,6 @@ A journal holds pickles, so whoever can write to the directory can run code. It 
 0700, and is refused if another user could write to it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

@@ -4,8 +4,6 @@ The checks form a chain: the manifest names a commit of the journal, and the jou
 names a generation of the key database. No check writes, so a refused actor changes no file.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from functools import partial

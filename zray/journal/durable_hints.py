@@ -8,8 +8,6 @@ Format 1 has one JSON list on each line: [1, kind, value]. Writers only append, 
 line break, so a torn line spoils no other. Readers skip torn lines and those of later formats.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -20,8 +20,6 @@ nothing.
 Format 2 has zeros in cell 12 and in the stamp, so opening migrates it by writing the magic number.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

@@ -13,8 +13,6 @@ first block is [format, the directory's token, the number of entries], and the o
 Only the holder of an actor's lock changes its entry. Adding one also takes a lock on the manifest.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

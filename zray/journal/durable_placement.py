@@ -5,8 +5,6 @@ run must find that same directory, or fail: it must not begin a new one because 
 This module does no I/O. zray/actor/remote_durable.py asks the nodes, and keeps the records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 

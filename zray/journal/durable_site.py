@@ -1,7 +1,5 @@
 """The stored record of where a remote driver's `durable=` directory is."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -30,8 +30,6 @@ exceeds 16 MiB, the live records are copied to a new file, which atomically repl
 the disk is full, the old file stays and the next checkpoint tries again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

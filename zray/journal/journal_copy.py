@@ -14,8 +14,6 @@ checkpoint. A copy that falls further behind starts over, and so does one of a c
 A new copy is verified while it is read, so a damaged file never replaces an intact copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

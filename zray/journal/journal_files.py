@@ -7,8 +7,6 @@ replica remains usable until the new one replaces it. journal_copy.py adds the p
 pages of a shard's key database.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -7,8 +7,6 @@ A shard's key database changes in place, so the mark locks it until copy_databas
 copy. The shard goes on meanwhile, and keeps its changed rows in its checkpoints (lmdb_pages.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

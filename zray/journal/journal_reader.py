@@ -5,8 +5,6 @@ of the calls that its predecessor had not finished, and its records replace thei
 never unpickles.
 """
 
-from __future__ import annotations
-
 import copy
 import time
 from array import array

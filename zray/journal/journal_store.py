@@ -9,8 +9,6 @@ It is the node's directory, unless that has a link named "state" (state_director
     ACTOR.journal.code       On a standalone node, the code that a durable actor needs to start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

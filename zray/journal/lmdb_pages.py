@@ -16,8 +16,6 @@ This module reads data version 1 of LMDB on 64-bit machines. It uses pread(), so
 cause SIGBUS.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import mmap

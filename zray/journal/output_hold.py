@@ -6,8 +6,6 @@ that is busy, stopped or not started yet. Each worker ends its own wait at the d
 ends even if the node hangs. brokers/journals/backup_cut.py explains the protocol.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -4,8 +4,6 @@ An AdminClient is not a job and holds no references, so inspecting a node does n
 module must not import zmq, so that `zray-node status` answers within a tenth of a second.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

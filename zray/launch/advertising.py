@@ -1,7 +1,5 @@
 """Chooses the address that a new node advertises, and verifies those of the cluster it joins."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator, Sequence

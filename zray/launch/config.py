@@ -5,8 +5,6 @@ pyproject.toml, and finally the user's own file. Every value is validated, and a
 error.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import os

@@ -6,8 +6,6 @@ driver: it starts an embedded node without resources, which joins the cluster wi
 key in the key directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

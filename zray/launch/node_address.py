@@ -8,8 +8,6 @@ The file is in XDG_RUNTIME_DIR, which cron lacks and a logout deletes. It theref
 the state directory and in the temporary directory. A node in the default directory needs no list.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

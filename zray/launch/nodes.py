@@ -4,8 +4,6 @@ The node is started by module name (``python -m zray.brokers node``), so the cal
 the brokers or actors packages. It reports readiness, or an error, in one line on a pipe.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Warns a driver if a package that it has imported has another major version on a node."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -3,8 +3,6 @@
 The checks never change the program's limits, signal handlers or modules.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -7,8 +7,6 @@ changes by two authorities can be merged. A revoked key stays revoked, even afte
 dropped it. The ACL contains no secrets.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import struct

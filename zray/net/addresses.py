@@ -1,7 +1,5 @@
 """The TCP addresses that a node binds and advertises, for IPv4 and IPv6."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket as sockets

@@ -4,8 +4,6 @@ The checks send no zray message. A node sees only a connection that opens and cl
 handshake.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

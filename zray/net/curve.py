@@ -9,8 +9,6 @@ Authentication fails closed: a key that cannot be looked up is rejected. Secret 
 printed, and never written where other users can read them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

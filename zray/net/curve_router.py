@@ -6,8 +6,6 @@ connection, closes the connections of revoked keys, and rotates the port's own k
 connections. A peer's claims about itself are trusted only as far as its key supports them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection
 

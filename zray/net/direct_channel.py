@@ -5,8 +5,6 @@ messages and discards the bytes in one atomic step, so an asynchronous exception
 repeats a message. direct_transport.py authenticates the peer.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 from collections.abc import Callable

@@ -13,8 +13,6 @@ writable. A peer must present its token (tokens.py) before any of its messages i
 operation can be resumed after an asynchronous exception without losing or repeating a message.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -6,8 +6,6 @@ then admitting peers, and then accepting processes, which leaves descriptors for
 and files.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ itself and applies backpressure before a slow client ties up much memory. The ca
 that the port does not accept.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter, deque
 from collections.abc import Sequence

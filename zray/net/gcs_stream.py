@@ -12,8 +12,6 @@ listener checks the peer's credentials.
 A message of the Channel is a MessagePack array of frames. The first one names the client.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -5,8 +5,6 @@ writer locks the directory and replaces the file atomically. A file that other u
 never read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -6,8 +6,6 @@ authenticates both ends inside those processes. A node reads nothing else from t
 blocks on it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

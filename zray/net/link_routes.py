@@ -19,8 +19,6 @@ reaches it, so a second node may wrap it in another FORWARDED. A driver's list l
 other drivers, so the first node also vouches for the key's role and member (_DriverOrigin).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The TLS connections of a process's direct links: the I/O layer of link_table.py."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import select

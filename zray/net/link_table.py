@@ -18,8 +18,6 @@ marker to its own process. The link's later messages are then lost like those of
 The caller of send() holds the send lock, and one other thread at a time may receive.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ older sockets keep their connections. libzmq receives each socket through ZMQ_US
 In the same way, an Overlay directs a port's new connections to a socket of another context.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

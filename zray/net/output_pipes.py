@@ -1,7 +1,5 @@
 """Checks whether a worker's node has read all that the worker has printed."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

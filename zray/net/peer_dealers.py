@@ -8,8 +8,6 @@ The links use libzmq's CURVE (RFC 26). Reading and encrypting the streams in the
 save only a tenth of a remote call's latency, and would require a private CURVE implementation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import errno

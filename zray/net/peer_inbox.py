@@ -8,8 +8,6 @@ An ended stream leaves a tombstone, as in TCP's TIME_WAIT. It lasts longer than 
 retransmit the first message, so no stream opens twice.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter, OrderedDict, deque
 from typing import NamedTuple

@@ -16,8 +16,6 @@ NAT, has no port. It goes through any connected node while it cannot connect dir
 it follow its own routes backwards. A link between two remote drivers always goes through a node.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

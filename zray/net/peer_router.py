@@ -4,8 +4,6 @@ Every message comes with its sender's authenticated key, and a reply can go back
 connection. peer_inbox.py builds streams on these connections.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Sequence
 

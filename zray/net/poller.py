@@ -4,8 +4,6 @@ zray needs epoll because an epoll descriptor can itself be polled: a process nes
 direct channels inside the poller of its I/O thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import sys

@@ -6,8 +6,6 @@ when both sides have ended a TCP connection. The relay turns a hang-up into a pl
 which libzmq reads after the last message.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -6,8 +6,6 @@ Sending never blocks: messages are buffered while the socket is full or the node
 descriptor.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ touches only a few pages. The node reads without a lock: a checksum exposes a to
 number of the previous record exposes a missed one. Each field of the header has only one writer.
 """
 
-from __future__ import annotations
-
 import ctypes
 import struct
 from collections.abc import Callable, Iterator

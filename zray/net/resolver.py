@@ -5,8 +5,6 @@ the context. Sockets therefore get only numeric addresses. If a name has several
 one after the other.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import threading
 import time

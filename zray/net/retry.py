@@ -4,8 +4,6 @@ Code that treats every OSError as a closed connection would kill a healthy proce
 message, because of a brief lack of memory. These functions tell the two cases apart.
 """
 
-from __future__ import annotations
-
 import copy
 import errno
 import threading

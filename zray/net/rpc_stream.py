@@ -4,8 +4,6 @@ The stream is interrupt-safe: whenever an asynchronous exception strikes, reques
 in order, and replies stay queued until the caller takes them.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections import deque

@@ -4,8 +4,6 @@ The same atomic step that calls send() records how many bytes the kernel accepte
 asynchronous exception can neither repeat nor skip bytes.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 

@@ -11,8 +11,6 @@ it does not help:
 - After a spin in vain it skips the next ones, and twice as many each time.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ or on pending handshakes, and those that send an endless message. libzmq treats 
 disconnect by the peer.
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import os

@@ -5,8 +5,6 @@ its event loop is. Silence proves nothing, because it may be a network partition
 decides that case.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -5,8 +5,6 @@ password of ZeroMQ's PLAIN mechanism (RFC 24). A ticket admits one connection, s
 once an eavesdropper has seen it.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter
 

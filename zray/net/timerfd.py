@@ -1,7 +1,5 @@
 """A timer that can be polled: Linux's timerfd, which the os module lacks before Python 3.13."""
 
-from __future__ import annotations
-
 import os
 import struct
 

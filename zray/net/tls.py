@@ -5,8 +5,6 @@ exchange those over their authenticated peer link. Each end of a direct link the
 certificate of the other end's node, which is certificate pinning.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import os

@@ -7,8 +7,6 @@ cannot send a process results to unpickle. The secret never leaves the node's pr
 written to a file.
 """
 
-from __future__ import annotations
-
 SECRET_BYTES = 32
 TOKEN_BYTES = 64
 """A token is 32 bytes in hex, so that any ZeroMQ socket can present it as text."""

@@ -5,8 +5,6 @@ neither which peer holds them nor what it drops for a peer. The kernel does tell
 not writable, and only such a connection has a queue in libzmq. The counts are upper bounds.
 """
 
-from __future__ import annotations
-
 import math
 import select
 import time

@@ -5,8 +5,6 @@ that connects authenticates its peer by a server key. Without keys, either may r
 only if the operator has declared the endpoint insecure.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

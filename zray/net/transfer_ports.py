@@ -8,8 +8,6 @@ those for lanes exist only while lanes are in use:
     plain   The plain port, for lanes without encryption. It admits a connection only with a ticket.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

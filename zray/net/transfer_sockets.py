@@ -9,8 +9,6 @@ While there is no connection to a node's port, its messages take a *detour* over
 is how objects reach a driver behind NAT, or a node whose firewall admits only the first port.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

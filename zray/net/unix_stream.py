@@ -5,8 +5,6 @@ node even if the sender is killed at once, descriptors can be passed, and EOF re
 a millisecond.
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The versions of zray, Python and the packages whose data nodes exchange."""
 
-from __future__ import annotations
-
 import platform
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Wakes a poll from another thread, through an eventfd or, failing that, a pipe."""
 
-from __future__ import annotations
-
 import os
 
 from zray.protocol import knobs

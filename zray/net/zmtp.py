@@ -1,7 +1,5 @@
 """Encodes and decodes ZeroMQ's wire format: ZMTP 3.1 (RFC 37) with the NULL mechanism."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

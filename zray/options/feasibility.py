@@ -3,8 +3,6 @@
 Requests are compared with total resources. A request that only exceeds the free resources waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from zray import errors

@@ -1,7 +1,5 @@
 """Validates the placement options, and encodes them for messages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """RestartPolicy, the value of the actor option restart_policy."""
 
-from __future__ import annotations
-
 import math
 import numbers
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Paths are not checked here, but when their files are uploaded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -6,8 +6,6 @@ an OptionError with the reason. The fields of the records are stored in pickles,
 order must not change.
 """
 
-from __future__ import annotations
-
 import reprlib
 import warnings
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Validates the timeouts and other times that users pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Any

@@ -3,8 +3,6 @@
 A validator takes an option's name and the user's value, and returns the value in its stored form.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Mapping

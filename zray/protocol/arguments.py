@@ -7,8 +7,6 @@ A record that has nothing but inline ``values`` is sent as those bytes alone.
 This module never unpickles, so the node can use it to find names and dependencies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The record that a dead worker leaves of its tasks that must not run twice."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """The records that the nodes and the autoscaler exchange. All amounts are in units (units.py)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple

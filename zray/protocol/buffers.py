@@ -1,7 +1,5 @@
 """Byte strings that consist of several buffers, for scatter-gather I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate

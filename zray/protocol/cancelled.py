@@ -3,8 +3,6 @@
 The error contains the task id because it propagates to dependent tasks and to their callers.
 """
 
-from __future__ import annotations
-
 from zray.errors import TaskCancelledError
 from zray.protocol.ids import ProcessId, object_id
 

@@ -4,8 +4,6 @@ The search parses nothing, and is conservative: it finds every id, and may also 
 only look like one. Such a false match at worst keeps an entry that could have been deleted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """The record of a detached job, and the keys of its entries in the key-value table."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeVar

@@ -4,8 +4,6 @@ The node's pool, the placement group planner and the autoscaler all use these fu
 agree on what fits. `free` always lists the free units of each device of one resource.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

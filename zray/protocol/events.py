@@ -1,7 +1,5 @@
 """The field names of events, and the decoding of event batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 

@@ -18,8 +18,6 @@ A declaration returns a plain number, so a limit costs nothing where it is read.
 the two environment variables below. They are not options, and may change in any release.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from types import FrameType

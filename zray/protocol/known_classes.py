@@ -5,8 +5,6 @@ has one sender at a time, and each new sender starts without any knowledge, whic
 says. Only at such a RUN does the worker forget classes.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from . import knobs

@@ -1,7 +1,5 @@
 """Label selectors: conditions on the labels of nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ It has a MessagePack array of messages, each an array of its header and payloads
 not copied: it is nil in the array, and follows as a frame of the same multipart message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

@@ -5,8 +5,6 @@ fragments" flag, and its data. Flows take turns in a stream, so each channel is 
 separately.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

@@ -30,8 +30,6 @@ A packet that passes through a third node has a frame in front: the marker, FORW
 that node or FORWARDED on the way from it, and the fields that zray/net/link_routes.py describes.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from typing import Any

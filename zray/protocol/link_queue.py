@@ -6,8 +6,6 @@ announce the references and the values that its messages name. The node's messag
 sender's, unless the node puts a fence between them.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections import deque

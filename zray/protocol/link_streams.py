@@ -15,8 +15,6 @@ The other messages take turns for it (link_queue.py).
 The classes are state machines without I/O. link_packets.py defines the packets.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

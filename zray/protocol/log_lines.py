@@ -3,8 +3,6 @@
 The prefix is optional, because C code prints without one.
 """
 
-from __future__ import annotations
-
 _NAME_START, _NAME_END = "\x1e", "\x1f"
 
 CONTROL_PREFIX = "\x1ezray-"

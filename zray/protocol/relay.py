@@ -8,8 +8,6 @@ can pass between the fragments.
 The message is a MessagePack array of its frames. A fragmented one has only 32-bit lengths.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from typing import Annotated

@@ -4,8 +4,6 @@ Each name in the name table has one holder. The replicas of a name therefore hav
 namespace of their own, which a lookup lists if the name itself has no holder.
 """
 
-from __future__ import annotations
-
 _INFIX, _SEPARATOR = "/replicas:", "#"
 
 

@@ -4,8 +4,6 @@ The receiver of an oversized message treats the sender as broken and disconnects
 raises an error that names the value instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 

@@ -1,7 +1,5 @@
 """The tables of the state API, with the columns that can be listed, filtered and summarized."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec import Struct

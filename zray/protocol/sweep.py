@@ -1,7 +1,5 @@
 """Amortizes the scan of a table whose entries may become garbage without notice."""
 
-from __future__ import annotations
-
 from . import knobs
 
 _ENTRIES = knobs.tunes(64, tiny=1)

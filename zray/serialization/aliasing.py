@@ -10,8 +10,6 @@ Tensors keep their gradients. An autograd graph cannot be saved, so a backward p
 restored intermediate result raises ReplayError instead of producing no gradient.
 """
 
-from __future__ import annotations
-
 import ctypes
 import pickle
 import sys

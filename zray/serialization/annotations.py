@@ -4,8 +4,6 @@ From Python 3.14 on, annotations are evaluated at first access (PEP 649). They m
 that only a type checker imports, and reading `__annotations__` raises NameError.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any

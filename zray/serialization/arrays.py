@@ -5,8 +5,6 @@ do not describe an array fully. describe() and rebuild() handle a top-level arra
 it. This module never imports numpy before the program does.
 """
 
-from __future__ import annotations
-
 import pickle
 import sys
 from collections.abc import Callable

@@ -13,8 +13,6 @@ looks that name up, for its state, its timers, its archived objects and its argu
 A journaled actor marks the labels that it sends, and its callers bind those to their own script.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

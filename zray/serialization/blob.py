@@ -32,8 +32,6 @@ more, and if it then succeeds, the exception did not come from the value and pro
 Otherwise a SerializationError names the member at fault (inspect.py, unreadable.py).
 """
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

@@ -7,8 +7,6 @@ these definitions by value. In the child they share one dict of globals, as the 
 script do, so that a pool's tasks see what its initializer has set.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import pickle
 import sys

@@ -12,8 +12,6 @@ cloudpickle's, which takes three checks. If one fails, plain cloudpickle pickles
   if the class has other attributes by now: all versions of a class share one class object.
 """
 
-from __future__ import annotations
-
 import abc
 import copyreg
 import pickle

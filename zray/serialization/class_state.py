@@ -11,8 +11,6 @@ attributes at every load. zray differs from that in four ways:
 - A journaled actor identifies a class by its name, and keeps its own code (bindings.py).
 """
 
-from __future__ import annotations
-
 from abc import ABCMeta
 from collections.abc import Iterable
 from contextlib import suppress

@@ -9,8 +9,6 @@ The worker's copy of that remote function keeps the closures, and so their state
 followed by a new one, and the worker unloads it once its owner has dropped all its closures.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

@@ -6,8 +6,6 @@ are part of the value's own pickle, and the receiver builds a new function at ev
 cloudpickle does. Nothing mutable is cached, so nothing can become stale.
 """
 
-from __future__ import annotations
-
 import builtins
 import copyreg
 import sys

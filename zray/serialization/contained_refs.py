@@ -10,8 +10,6 @@ collector is ignored after that function has ended.
 dump_fast() is too frequent to pay for start() and stop(), so record() finds it on the call stack.
 """
 
-from __future__ import annotations
-
 import sys
 from threading import get_ident
 from types import CodeType, FrameType

@@ -12,8 +12,6 @@ them. Only then does the hash depend on which parts are shared.
 Journals store these hashes, so the constants here are part of their format.
 """
 
-from __future__ import annotations
-
 import marshal
 import struct
 from array import array

@@ -5,8 +5,6 @@ different pickles if their strides, chunks or blocks differ, so those get a cano
 store the hashes, so a change to a form needs a new kind of checksum.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import pickle
 import sys

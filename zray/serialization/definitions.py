@@ -7,8 +7,6 @@ of an importable module is still pickled by name.
 A few objects of libraries are the reverse case: pickle copies them, but each process has its own.
 """
 
-from __future__ import annotations
-
 import builtins
 import dis
 import logging

@@ -1,7 +1,5 @@
 """Copies the bytes of tensors between an accelerator, such as a GPU, and the host's memory."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Their actor ids are then outdated, and so is the namespace of a job that has named none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Generator

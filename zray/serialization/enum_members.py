@@ -1,7 +1,5 @@
 """Pickles enum members by name, because an edit may renumber them while a value is stored."""
 
-from __future__ import annotations
-
 import copyreg
 import operator
 from enum import Enum, Flag

@@ -7,8 +7,6 @@ parts without calling __init__, which may take other arguments or have side effe
 errors.py depends on this module, so it must not import anything from zray.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from types import CodeType, MemberDescriptorType

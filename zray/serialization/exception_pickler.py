@@ -6,8 +6,6 @@ field that fails is omitted, and a note on the exception says which one and why.
 holds only plain data takes a fast path, in a tenth of the time.
 """
 
-from __future__ import annotations
-
 import copyreg
 import io
 import itertools

@@ -7,8 +7,6 @@ error that is also a SerializationError. A broken __reduce__ or __str__ is descr
 and never makes the report fail.
 """
 
-from __future__ import annotations
-
 import pickle
 from functools import partial
 from typing import Any

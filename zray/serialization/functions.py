@@ -3,8 +3,6 @@
 Nothing is cached here. The caller keeps one loaded copy for each id.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

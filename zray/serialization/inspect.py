@@ -3,8 +3,6 @@
 The search pickles every member again, so zray runs it only after a failure.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections import deque

@@ -14,8 +14,6 @@ state's pickle alone. Format 3 (b"S3") adds regions on a device, and is written 
 that has one. Format 1 has the same layout, with functions by value and absolute namespaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copyreg
 import io

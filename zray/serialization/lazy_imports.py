@@ -5,8 +5,6 @@ that a function uses, so pickles and checksums do not depend on what the program
 import that fails stays lazy, and the receiver tries it again if the function ever uses it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

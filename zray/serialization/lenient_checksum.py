@@ -6,8 +6,6 @@ attributes of records and of the user's own classes. Other objects of libraries 
 because their parts may differ without harm.
 """
 
-from __future__ import annotations
-
 import logging
 import marshal
 import sys

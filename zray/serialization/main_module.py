@@ -6,8 +6,6 @@ the definitions that tasks have brought. The program can then load what a task h
 definitions are held weakly, and the __main__ of a user's program is never modified.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 from weakref import WeakValueDictionary

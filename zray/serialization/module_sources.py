@@ -11,8 +11,6 @@ standard library and site-packages, and the package of an actor's class wherever
 A reload and a load by path read the real file, unless a recovery repeats them with the stored code.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import importlib.util

@@ -5,8 +5,6 @@ cost ten times the load, so this module searches for the few opcodes that name c
 have too much, because the program's data can look like them, but it lacks nothing.
 """
 
-from __future__ import annotations
-
 import pickle
 import re
 import sys

@@ -6,8 +6,6 @@ will get what cloudpickle would give. dump_with_cloudpickle() then pickles the w
 never mix, so the objects in one value keep their identities.
 """
 
-from __future__ import annotations
-
 import copyreg
 import pickle
 import sys

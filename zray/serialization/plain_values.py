@@ -6,8 +6,6 @@ which the gateway refuses by name. The sender does not raise, because a RestartP
 that for a fault of the actor.
 """
 
-from __future__ import annotations
-
 import pickle
 import sys
 from collections.abc import Callable, MutableMapping, MutableSequence

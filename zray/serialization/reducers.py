@@ -7,8 +7,6 @@ This module imports cloudpickle only when a value needs it, and no other library
 has imported it.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import sys

@@ -7,8 +7,6 @@ looks up a class or function by name. A bytearray or zmq.Frame arrives as bytes.
 rejected.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import struct

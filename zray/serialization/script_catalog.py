@@ -5,8 +5,6 @@ does not refer to, such as the class of an earlier argument. Each definition is 
 which the worker loads only if a stored value names it (bindings.py).
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import pickle

@@ -11,8 +11,6 @@ atoms or the instance itself. Anything else may carry a task's writes, and arriv
 A stored state has each object() by the name under which one of its classes knows it.
 """
 
-from __future__ import annotations
-
 import copyreg
 import dis
 import inspect

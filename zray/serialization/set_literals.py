@@ -6,8 +6,6 @@ could differ from the first, and a replay from the original run. Strings that ar
 the set is built leave nothing to rebuild.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any, cast
 

@@ -11,8 +11,6 @@ it needs no list of their fields. is_unchanged() reads the references again and 
 identity, all in C.
 """
 
-from __future__ import annotations
-
 import dis
 import sys
 from collections.abc import Callable, Iterable

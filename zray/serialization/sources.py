@@ -6,8 +6,6 @@ They then show the driver's source, even for a notebook cell or a script that ex
 node. If the text is unavailable, the code still runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import linecache

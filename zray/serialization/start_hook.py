@@ -8,8 +8,6 @@ Only a resource in place of None is the expected pattern. Any other is reported,
 contain data. A container whose data has been saved never becomes a resource.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections import deque

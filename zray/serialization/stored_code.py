@@ -6,8 +6,6 @@ reader passes that code to provide().
 A service sees the classes of ever new programs, so forget() drops the code that no value names.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import deque

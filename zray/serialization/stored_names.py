@@ -8,8 +8,6 @@ that migrates its state in __setstate__.
 Lambdas, closures and the classes of a factory have no name, and keep their stored code.
 """
 
-from __future__ import annotations
-
 import inspect
 import operator
 import pickle

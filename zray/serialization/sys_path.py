@@ -5,8 +5,6 @@ extends it later. Exported code therefore carries the new entries, and loading i
 anything is imported. Entries are never removed, because other code may depend on them.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

@@ -6,8 +6,6 @@ kind of device. As with torch's own, gradients and hooks are not sent, and two v
 arrive as separate tensors.
 """
 
-from __future__ import annotations
-
 import copyreg
 import pickle
 import sys

@@ -4,8 +4,6 @@ It unpickles the value again, with a placeholder for each failure, and then sear
 placeholders. That is slow and reruns the value's own code, so it happens only after a failure.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections.abc import Callable

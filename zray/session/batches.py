@@ -1,7 +1,5 @@
 """Task classes, and the batches in which their tasks are submitted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

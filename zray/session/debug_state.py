@@ -4,8 +4,6 @@ The results contain only plain types, with ids as 16 bytes. These functions chan
 the session's lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterable
 from itertools import islice
 from operator import attrgetter

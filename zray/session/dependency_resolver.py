@@ -18,8 +18,6 @@ An asynchronous exception may interrupt any method. Each step can therefore be r
 forgets a dependency only after it has acted on it. All methods need the session's lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple

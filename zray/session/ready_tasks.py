@@ -5,8 +5,6 @@ thousand others leave in a few messages. A task is removed only after its batch 
 interrupted flush can be repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import repeat
 

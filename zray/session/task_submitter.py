@@ -6,8 +6,6 @@ outcomes straight to the submitter. So after a worker has died, the session asks
 tasks it no longer has, and submits those again. The I/O layer decides when to flush and to ask.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate

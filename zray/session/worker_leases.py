@@ -29,8 +29,6 @@ or several returns therefore takes only an idle lease.
 This is a state machine without I/O. All methods need the session's lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -6,8 +6,6 @@ batched and a kill would lose the unsent ones. After a crash, the node forwards 
 outcomes and fails only the task that was running.
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 

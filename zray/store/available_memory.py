@@ -6,8 +6,6 @@ error: the kernel kills one of its processes. A process therefore checks here be
 memory. A file that is missing or unreadable sets no limit.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

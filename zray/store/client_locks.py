@@ -11,8 +11,6 @@ means "it may access every extent that it was given". At an orderly close the cl
 second lock by one lock for each extent that it still reads.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

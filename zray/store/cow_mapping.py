@@ -10,8 +10,6 @@ mlockall() makes a private copy of every page, and those copies go stale when an
 canary page in front of each mapping detects this.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import itertools

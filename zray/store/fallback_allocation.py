@@ -5,8 +5,6 @@ file on first use and maps one extent at a time, and the page cache keeps what f
 node allocates the extents (brokers/objects/fallback_allocator.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

@@ -5,8 +5,6 @@ node extends the leases, and the zygote pauses the workers whose lease has expir
 separate process, so this works even while the node process is stalled.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 

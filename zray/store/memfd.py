@@ -3,8 +3,6 @@
 Committing memory before it is written turns a lack of memory into an error instead of a SIGBUS.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -9,8 +9,6 @@ A page must be committed before it is touched. Otherwise, a lack of memory would
 of an error.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

@@ -9,8 +9,6 @@ The node opens no file to read a region, because the worker may have died from a
 descriptors.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

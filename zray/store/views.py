@@ -7,8 +7,6 @@ point. If a mapping is impossible or unsafe, view() returns a copy. Views stay v
 (client_locks.py) and in forked children (ForkedViews).
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -4,8 +4,6 @@ At most one message of a key is unanswered, so even an async subscriber handles 
 order. A new value replaces the held one and keeps its place in the queue, so no key starves.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Any, NamedTuple
 

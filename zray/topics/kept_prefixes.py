@@ -5,8 +5,6 @@ unsubscribe(). A program that repeats its subscriptions, in any order, has no ne
 has unsubscribed one. An actor or a shard therefore records that, and never warns again.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from itertools import islice

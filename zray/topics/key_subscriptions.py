@@ -5,8 +5,6 @@ observe(). Their calls therefore have no idempotency key, and a journal has the 
 any other subscriber. actors/keyed/subscriptions.py is the other side.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any

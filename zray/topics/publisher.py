@@ -8,8 +8,6 @@ subscriber is counted. An alarm settles the deliveries of a process that publish
 sends the values that conflation holds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -9,8 +9,6 @@ A resume writes the rows that the index lacks. Those have keys of their own, so 
 withdraw one without a race against a caller.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ its rows. The rows for the keys of KeyedActors are written by their shards (key_
 A row names an address, so it outlives the id of its actor.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 import threading

@@ -1,7 +1,5 @@
 """topic() and Topic: publish and subscribe between actors."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

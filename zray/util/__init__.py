@@ -25,8 +25,6 @@ check_serialize.py        re-exports inspect_serializability() under Ray's path
 serialization.py          re-exports register_serializer() under Ray's path
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING, Any
 
@@ -88,9 +86,6 @@ _NOT_HERE = {
     "iter": "use zray.util.map_unordered or f.map(items)",
     **dict.fromkeys(("dask", "spark"), "zray is the core only"),
 }
-
-# Unbind the __future__ feature, which would shadow the module zray.util.annotations.
-del annotations
 
 __all__ = [
     "ActorPool",

@@ -1,7 +1,5 @@
 """ActorPool: distributes calls over a set of actors, one call per actor at a time."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any

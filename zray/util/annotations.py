@@ -3,8 +3,6 @@
 Each decorator appends a note to the docstring. Only Deprecated can change behavior, by warning.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import warnings

@@ -1,7 +1,5 @@
 """Iterators over results in order of completion. They drop each ref once it is yielded."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

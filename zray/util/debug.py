@@ -1,7 +1,5 @@
 """log_once(), which Ray's libraries use to rate-limit their log messages."""
 
-from __future__ import annotations
-
 import time
 
 _logged_at: dict[str, float] = {}

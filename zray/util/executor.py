@@ -4,8 +4,6 @@ The executor queues calls locally and submits only a window of them as tasks. A 
 cancelled until its call has been submitted.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import os
 import threading

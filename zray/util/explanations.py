@@ -1,7 +1,5 @@
 """The result of zray.util.state.why(), and its text form, which `zray-node why` prints."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

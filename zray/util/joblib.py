@@ -4,8 +4,6 @@ Each batch of calls runs as one task. joblib chooses the batch size from the cal
 joblib_batch.py explains how arrays are passed.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from functools import partial
 from typing import Any

@@ -7,8 +7,6 @@ any depth: in containers, attributes, closures and DataFrames.
 A worker on another host gets a read-only copy of a memmap, because its writes could be lost.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import mmap

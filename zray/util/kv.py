@@ -4,8 +4,6 @@ Values are bytes and are never pickled. On a persistent node they outlive the dr
 survive a restart of the node in the same directory.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray.client import global_state

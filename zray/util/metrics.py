@@ -5,8 +5,6 @@ second. The node aggregates them, and `zray-node dashboard` serves them to Prome
 as zray_NAME.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any

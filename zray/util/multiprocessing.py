@@ -4,8 +4,6 @@ Each chunk of calls goes to the next idle actor, so a slow chunk delays no other
 thread of its own: the callback of ObjectRef.future() dispatches the next chunk.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import threading

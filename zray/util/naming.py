@@ -1,7 +1,5 @@
 """Lists named actors. zray.get_actor() returns a handle to one."""
 
-from __future__ import annotations
-
 from zray.client import global_state
 from zray.protocol import messages
 from zray.protocol.replicas import public_name

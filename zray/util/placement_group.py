@@ -5,8 +5,6 @@ Tasks and actors run in a group through
 remove_placement_group() or, unless it is detached, until its driver exits.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 import time

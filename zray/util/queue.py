@@ -3,8 +3,6 @@
 The items are stored in an actor. A blocked get() or put() waits inside that actor, without polling.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The option also accepts the strings "DEFAULT" and "SPREAD". A strategy does not 
 exists: the task or actor fails later if it does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 

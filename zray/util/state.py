@@ -5,8 +5,6 @@ columns of each table. If a node does not reply, a query raises instead of retur
 results, unless the caller asks for those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Protocol, TypeAlias
 

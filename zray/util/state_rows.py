@@ -1,7 +1,5 @@
 """The result types of the state API, and its error for incomplete results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, ClassVar
 

@@ -5,8 +5,6 @@ span, "i" an instant, and "M" names a process or thread. A node appears as a pro
 a thread. Times are in microseconds on the clock of the queried node.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from collections.abc import Iterable, Iterator

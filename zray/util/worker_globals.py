@@ -14,8 +14,6 @@ All other variables are the driver's present ones. A change is a difference betw
 The worker keeps one copy of each top-level function, and those copies share their large variables.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """Records and replays determinants, the results of nondeterministic events in a call."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any

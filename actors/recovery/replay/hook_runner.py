@@ -5,8 +5,6 @@ saved attributes as the checkpoint has them. The hook's assignments to those are
 for the replay, and redone afterwards. If the replay has changed one, the hook runs again instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Collection, Generator

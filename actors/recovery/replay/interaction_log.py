@@ -20,8 +20,6 @@ An interrupted call that has already called a journaled actor runs again with th
 the first time, so that it repeats the same calls with the same arguments.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections import defaultdict, deque

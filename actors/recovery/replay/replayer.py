@@ -5,8 +5,6 @@ not have received are kept for their retries. Unfinished calls are not replayed:
 resend them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -5,8 +5,6 @@ call that interacted with other processes is skipped, and the state after it com
 checkpoint. Nothing is sent or submitted.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from itertools import chain

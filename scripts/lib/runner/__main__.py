@@ -3,8 +3,6 @@
 Ctrl-C, SIGTERM and SIGHUP interrupt all parts, and the runner waits for them to clean up.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Reads the commit, the changed files and the checksum of the tree in the working directory."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

@@ -3,8 +3,6 @@
 The plan reads only markers, which tests/tiers.py explains.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 The runner and the plugin exchange JSON files in the directory that --runner-dir names.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import os

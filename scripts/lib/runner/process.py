@@ -3,8 +3,6 @@
 tests/conftest.py adds a temporary directory, which holds the part's nodes and their registry.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

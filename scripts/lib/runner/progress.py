@@ -3,8 +3,6 @@
 Failures are stored too, or an interruption would be a retry.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The summary of a run, the time of each test, and the failures for `--last-failed`."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

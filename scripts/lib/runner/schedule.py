@@ -1,7 +1,5 @@
 """The state machine of a run: which part starts next, which test is retried, and the verdict."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Literal, NamedTuple

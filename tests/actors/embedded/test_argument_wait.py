@@ -1,7 +1,5 @@
 """Tests that actor calls with remote arguments run in order once the arguments are local."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Tests that calls reach the right incarnation of an actor in any message order."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the clock of stored timers on machines with different and stepping clocks."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the zygote pauses real workers when their lease expires and resumes them later."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import signal

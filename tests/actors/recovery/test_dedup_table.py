@@ -1,7 +1,5 @@
 """Tests a journaled actor's deduplication table: lookup, limits and recovery."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Tests idempotency keys: parent task ids, sequence numbers and expiry."""
 
-from __future__ import annotations
-
 from zray.actors.recovery.idempotency_keys import IdempotencyKeys, parent_id_of
 from zray.protocol.method_names import IdempotencyKey
 

@@ -1,7 +1,5 @@
 """Tests the detection of blocked processes from their CPU time."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -4,8 +4,6 @@ Some tests use real signals; others call the handler with prepared frames. An en
 function through which zray calls user code.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Tests a cancel that overtakes its task because the control channel is read first."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

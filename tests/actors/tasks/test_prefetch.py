@@ -1,7 +1,5 @@
 """Tests the prefetching and release of the arguments of queued tasks."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a worker detects and undoes a task's changes to process state."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import resource

@@ -1,7 +1,5 @@
 """Tests the task executor when results are flushed or tasks are stolen during a batch."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 import threading

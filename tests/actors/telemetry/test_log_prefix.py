@@ -1,7 +1,5 @@
 """Tests that each line of a worker's output is prefixed with the running task's name."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 

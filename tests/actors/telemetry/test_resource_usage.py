@@ -1,7 +1,5 @@
 """Tests how a worker measures the CPU and memory usage of its tasks and actors."""
 
-from __future__ import annotations
-
 import mmap
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that an idle caller learns of an incarnation's end before it sends the next call."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

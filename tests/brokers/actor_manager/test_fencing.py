@@ -1,7 +1,5 @@
 """Tests that restarts and name reuse wait until an unreachable worker has certainly stopped."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

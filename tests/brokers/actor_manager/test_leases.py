@@ -4,8 +4,6 @@ Unit tests cover granting and renewal. The simulation in lease_world.py adds del
 stalls, GCS restarts and clock drift.
 """
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from unittest.mock import Mock

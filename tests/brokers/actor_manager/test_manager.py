@@ -3,8 +3,6 @@
 tests/property/test_actor_manager_machine.py covers random event orders.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the restart rate limit and the backoff."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the balancer's orders against a model of owner nodes that follow them."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests how an owner node replicates actor specs to its successor for failover."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests subscriptions of local processes to the state of remote actors."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests that a kill request is answered only after the actor's callers are notified."""
 
-from __future__ import annotations
-
 from tests.brokers.virtual_loop import outcome
 from zray.brokers.actor_manager.manager import ActorManager
 from zray.brokers.actor_manager.termination import CONFIRM_TIMEOUT_S, ActorTerminations

@@ -1,7 +1,5 @@
 """Tests that the workers which end with their node are not reported as crashed."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs a GCS process for tests and drives sessions from the test's thread."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

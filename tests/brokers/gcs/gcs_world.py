@@ -1,7 +1,5 @@
 """Simulates a GCS replica and its clients on a network that the test controls."""
 
-from __future__ import annotations
-
 from zray.brokers.gcs.leader import Leader
 from zray.brokers.gcs_client.session import GcsSession
 from zray.brokers.storage.wal_store import open_wal_store

@@ -1,7 +1,5 @@
 """Tests node deaths that the GCS applies over several log entries."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.knobs import shrunk

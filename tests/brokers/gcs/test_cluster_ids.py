@@ -1,7 +1,5 @@
 """Tests what happens when voters of two different clusters meet."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

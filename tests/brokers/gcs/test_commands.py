@@ -1,7 +1,5 @@
 """Tests the validation and the effects of each GCS command."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.knobs import shrunk

@@ -1,7 +1,5 @@
 """Tests that GCS and node tables stay bounded over many short jobs."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.brokers.gcs import voters_world

@@ -1,7 +1,5 @@
 """Tests that large replies and slow commits do not block other clients or heartbeats."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -1,7 +1,5 @@
 """Tests GCS sessions and exactly-once commands under loss, duplication and crashes."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import astuple
 

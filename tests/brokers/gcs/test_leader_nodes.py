@@ -1,7 +1,5 @@
 """Tests the GCS's node leases, load table and watches without sockets."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.brokers.gcs.gcs_world import Follower, World

@@ -1,7 +1,5 @@
 """Tests cluster lease settings, and leases while the GCS's own node is stalled."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.brokers.gcs import commands as gcs_commands

@@ -1,7 +1,5 @@
 """Tests which GCS commands clients and gateways may send, by role, field and session."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests GCS clients that the head relays: routing, flow control and broken links."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a GCS process enforces the role that the head attaches to each relayed frame."""
 
-from __future__ import annotations
-
 import os
 import select
 import tempfile

@@ -1,7 +1,5 @@
 """Tests Raft voters: membership changes, partitioned leaders, full disks and snapshots."""
 
-from __future__ import annotations
-
 from itertools import count, pairwise
 
 import pytest

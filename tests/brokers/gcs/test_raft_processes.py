@@ -1,7 +1,5 @@
 """Tests three real GCS processes, with the test relaying messages in place of their nodes."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

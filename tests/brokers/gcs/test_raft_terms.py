@@ -1,7 +1,5 @@
 """Tests edge cases of Raft leader changes that random tests rarely reach."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests GCS backups, and restoring or recovering a cluster from existing tables."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

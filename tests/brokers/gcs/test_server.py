@@ -1,7 +1,5 @@
 """Tests the GCS process: SIGKILL under load, restarts, slow watchers and dead nodes."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests GCS commands that a node runs in-process, in order and in one atomic commit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ format_1.tar.xz contains the tables of a standalone node with a running job and 
 a GCS with a session whose last reply was not delivered.
 """
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Simulates Raft voters in one process, with instant delivery except across partitions."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from itertools import count

@@ -1,7 +1,5 @@
 """Tests the replication of the ACL through the GCS, including concurrent changes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests how a node's GCS process joins the Raft group, and the operator's voter commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

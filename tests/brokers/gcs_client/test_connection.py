@@ -1,7 +1,5 @@
 """Tests a node's GCS connection: heartbeat priority and the initial lease."""
 
-from __future__ import annotations
-
 from collections import deque
 from types import SimpleNamespace
 from unittest import mock

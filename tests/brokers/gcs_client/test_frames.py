@@ -1,7 +1,5 @@
 """Tests the fragmentation and reassembly of GCS frames."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

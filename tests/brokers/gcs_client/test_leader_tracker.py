@@ -1,7 +1,5 @@
 """Tests how a node tracks the GCS leader from the reports of other nodes."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests how a node transfers leadership and gives up its vote before it stops."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the transport between voters: fragmentation, heartbeat priority and reconnects."""
 
-from __future__ import annotations
-
 from collections import deque
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests how a node registers its successor with the GCS."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import astuple

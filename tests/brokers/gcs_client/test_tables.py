@@ -3,8 +3,6 @@
 Several nodes share one replica over an in-memory network.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace

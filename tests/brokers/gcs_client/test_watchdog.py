@@ -1,7 +1,5 @@
 """Tests when the watchdog replaces a silent GCS process."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.brokers.gcs_client.watchdog import SILENT_S, SILENT_S_MAX, STOPPED_S, WORKING_S, Watchdog

@@ -1,7 +1,5 @@
 """Tests that no reply is released while the catalog may list a copy that lacks it."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from functools import partial

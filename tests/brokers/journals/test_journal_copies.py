@@ -1,7 +1,5 @@
 """Tests when an owner node and its successor restore, trust and report the copies of a journal."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

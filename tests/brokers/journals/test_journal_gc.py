@@ -1,7 +1,5 @@
 """Tests that a journal is collected only when its actor is certainly dead."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests the replication of actor journals from the executing node to the owner node."""
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the decisions about the copies of a journal, and the stored form of its record."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

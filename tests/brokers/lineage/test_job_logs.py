@@ -1,7 +1,5 @@
 """Tests per-job lineage logs: isolation, capacity and removal."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

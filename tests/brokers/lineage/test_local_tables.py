@@ -1,7 +1,5 @@
 """Tests a node's local tables and KV store across full disks, shutdown and restart."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

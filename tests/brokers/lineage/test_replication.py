@@ -1,7 +1,5 @@
 """Tests the choice of lineage replicas and the messages sent to them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

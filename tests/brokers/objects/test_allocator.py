@@ -3,8 +3,6 @@
 tests/property/test_allocator_machine.py covers random sequences.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 tests/property/test_directory_machine.py covers random event orders.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ Hand-written cases come first. A Hypothesis state machine then runs three nodes 
 message orders, dropped copies and node deaths. tests/multinode/test_objects.py uses real nodes.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests how the purpose of a location request decides whether and how urgently to pull."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.brokers.objects import types

@@ -1,7 +1,5 @@
 """Tests that nested references survive when a draining node moves objects to the owner node."""
 
-from __future__ import annotations
-
 from zray.brokers.objects.directory import ObjectDirectory
 from zray.brokers.objects.types import RemoveRemoteRef
 from zray.protocol.ids import node_id, object_id, process_id

@@ -1,7 +1,5 @@
 """Tests values that are inlined in location replies between nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -4,8 +4,6 @@ Hand-written cases come first. A Hypothesis state machine then reports the death
 order while references move, and checks that no process hangs and nothing leaks.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests when a draining node considers its objects safe at its successor."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -3,8 +3,6 @@
 The object directory is real; the test acts as the scheduler and the workers.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

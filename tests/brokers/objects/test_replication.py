@@ -1,7 +1,5 @@
 """Tests object replication to a second node; test_directory_nodes.py covers random orders."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.brokers.nodes_world import COPIES_DIED, PLAIN, Node, has_value

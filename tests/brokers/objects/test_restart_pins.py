@@ -1,7 +1,5 @@
 """Tests that a crashed actor's references stay pinned until the actor has restarted."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.brokers.objects.directory import ObjectDirectory

@@ -1,7 +1,5 @@
 """Tests spill files in a real directory: atomic writes, full disks and corruption."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 test_spill.py and tests/sim cover spilling itself.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests which peer messages clients and gateways may send, by role and content."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Sequence
 from typing import Any

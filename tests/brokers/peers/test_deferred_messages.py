@@ -3,8 +3,6 @@
 The cases cover every message kind that names an id of its sender, sent on behalf of a dead node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast

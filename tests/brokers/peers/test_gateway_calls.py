@@ -1,7 +1,5 @@
 """Tests that the node forwards a gateway's message only after checking all its fragments."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that messages that follow a shared reference wait until its lineage is replicated."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.brokers.peers.lineage_barrier import LineageBarrier

@@ -1,7 +1,5 @@
 """Tests cluster membership: dialing, lost links, dead incarnations and self-fencing."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

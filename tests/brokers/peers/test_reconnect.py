@@ -1,7 +1,5 @@
 """Tests redialing a live node whose keys were just revoked."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

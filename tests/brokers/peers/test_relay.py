@@ -1,7 +1,5 @@
 """Tests a node's message relay: routing, ordering, sender checks and backpressure."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from unittest.mock import MagicMock, Mock

@@ -1,7 +1,5 @@
 """Tests how a node finds the owner node of an id during and after a failover."""
 
-from __future__ import annotations
-
 from zray.brokers.peers.membership import Membership, NodeRow
 from zray.brokers.peers.successors import Successors
 

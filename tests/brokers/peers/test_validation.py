@@ -3,8 +3,6 @@
 The tests start from a valid message of each kind and substitute invalid values and foreign ids.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -4,8 +4,6 @@ A Hypothesis state machine crashes the coordinator and the nodes, and drops and 
 It checks that every created group is complete and that no reservation leaks.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterator
 from dataclasses import replace

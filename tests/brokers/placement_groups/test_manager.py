@@ -3,8 +3,6 @@
 tests/sim covers several real nodes.
 """
 
-from __future__ import annotations
-
 import itertools
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Tests the in-memory placement group table of a standalone node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from zray.brokers.placement_groups.store import LocalStore

@@ -1,7 +1,5 @@
 """Tests the order of RPCs that the node defers because they arrive too early."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

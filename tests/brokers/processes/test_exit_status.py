@@ -1,7 +1,5 @@
 """Tests reading a driver's exit status from the kernel, whether or not it has been reaped."""
 
-from __future__ import annotations
-
 import select
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Tests the format and rotation of a persistent node's log files."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests how a node kills a worker and describes its exit status."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

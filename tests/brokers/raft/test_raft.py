@@ -1,7 +1,5 @@
 """Tests Raft election and commit edge cases that the random simulation rarely reaches."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests resource accounting for placement group bundles, by hand and with Hypothesis."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the load table: row ordering, dead incarnations and unreported work."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

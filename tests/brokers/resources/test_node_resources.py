@@ -1,7 +1,5 @@
 """Tests a node's resource accounting, by hand and against a Hypothesis model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Tests the choice of a node for one request; tests/sim/test_cluster.py uses schedulers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests per-function resource usage estimates and the warnings derived from them."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.brokers.resources.usage_estimates import UsageEstimates

@@ -1,7 +1,5 @@
 """Tests how retried tasks overcommit the resources of blocked tasks to avoid deadlock."""
 
-from __future__ import annotations
-
 from tests.brokers.scheduling.test_spillback import Home
 from zray.brokers.resources.bundles import ResourcePools, in_group
 from zray.brokers.resources.node_resources import ResourceSet

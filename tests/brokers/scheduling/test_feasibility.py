@@ -1,7 +1,5 @@
 """Tests where work may run, given only the scheduler state and the load table."""
 
-from __future__ import annotations
-
 from zray.brokers.resources.load_table import NodeLoad
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.resources.node_selection import ANYWHERE, NodeConstraints

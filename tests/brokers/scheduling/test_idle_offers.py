@@ -1,7 +1,5 @@
 """Tests the offers that idle nodes send to loaded nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

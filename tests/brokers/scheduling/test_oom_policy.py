@@ -3,8 +3,6 @@
 tests/cluster/test_nested_waits.py uses real workers.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests whether workers exit or await a successor when their actors lose the owner node."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.brokers.scheduling.orphans import TAKEOVER_TIMEOUT_S, Orphans

@@ -1,7 +1,5 @@
 """Tests the priority of tasks that consume stored results, within a queue and between queues."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

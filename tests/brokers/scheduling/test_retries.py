@@ -4,8 +4,6 @@ The scheduler compares the worker's progress record with the tasks that it dispa
 task fails, finished tasks do not run again, and unstarted tasks are requeued.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

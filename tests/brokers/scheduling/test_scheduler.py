@@ -3,8 +3,6 @@
 tests/property/test_scheduler_machine.py covers random event orders.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """Tests that a worker serves only one job and that jobs are scheduled fairly."""
 
-from __future__ import annotations
-
 import random
 from itertools import count
 from typing import Any

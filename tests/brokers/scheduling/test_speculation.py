@@ -3,8 +3,6 @@
 tests/cluster/test_stragglers.py uses real workers.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests spillback: requesting, granting, revoking and returning remote worker leases."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the spillback handlers: load table rows and OOM kills of remote workers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the scheduler of a remote driver, which has no CPUs and leases all its workers."""
 
-from __future__ import annotations
-
 from tests.brokers.scheduling.test_spillback import CLIENT, LENT, OTHER, Home
 from zray.brokers.scheduling import types
 from zray.brokers.scheduling.types import WorkerRequest

@@ -1,7 +1,5 @@
 """Tests the choice of spillback target: data locality, preferences and placement groups."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.brokers.scheduling.test_spillback import (

@@ -1,7 +1,5 @@
 """Tests how the scheduler grants, queues, revokes and rejects worker leases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Tests the prestarting of workers for chains of nested blocked tasks."""
 
-from __future__ import annotations
-
 from tests.brokers.scheduling.test_scheduler import CLIENT, Node
 from zray.brokers.scheduling.types import Fork
 

@@ -1,7 +1,5 @@
 """Tests the detection and reporting of resource deadlocks."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.brokers.state_api.deadlock import (

@@ -1,7 +1,5 @@
 """Tests how why() explains waits for the GCS and for object fetches."""
 
-from __future__ import annotations
-
 import re
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests LMDB checkpoints under power loss, which keeps only some of the unsynced pages."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that a new directory is synced into its parent before its contents count as durable."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

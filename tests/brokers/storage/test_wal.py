@@ -1,7 +1,5 @@
 """Tests the write-ahead log: torn writes, corruption and compatibility across releases."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests that the GCS store keeps committed data across power loss or a kill at any step."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the write-behind buffer hides an intermittently full disk from callers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the forwarding of worker output to a driver: backlog limit and deduplication."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests the object transfer thread over real sockets, including failures and authentication."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """Tests the transfer state machine: priorities, budget, credit, partial sources and failures."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.brokers.transfer_world import MIB, SPACE, World, name_of

@@ -1,7 +1,5 @@
 """Moves money between actors and keys during random faults, and checks that none is lost."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

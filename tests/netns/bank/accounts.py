@@ -1,7 +1,5 @@
 """Accounts that record whatever they are told, so that a lost or repeated call stays visible."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Injects faults that it draws from a seed, and audits the accounts after each round of them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -4,8 +4,6 @@
 pickle in hex. It writes each result to the file, and exits after any exception.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import pickle

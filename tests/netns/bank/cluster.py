@@ -1,7 +1,5 @@
 """Three nodes on separate hosts, which keep their directories and addresses across reboots."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pickle

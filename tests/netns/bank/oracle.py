@@ -1,7 +1,5 @@
 """Checks the accounts' ledgers against each other and against the tellers' logs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -14,8 +14,6 @@ and "pause" from stdin, and exits when stdin closes. Each line of its log is a J
     ["paused"]                  no call is pending any more
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import json

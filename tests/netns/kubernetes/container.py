@@ -1,7 +1,5 @@
 """Imitates a container runtime. The image is this machine's system with this Python and zray."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """A real Kubernetes control plane on one test host: etcd, API server, controllers and scheduler."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

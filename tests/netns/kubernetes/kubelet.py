@@ -5,8 +5,6 @@ sidecars, startup and readiness probes, preStop hooks and restarts. It has no li
 enforces no limits, seccomp profile or NetworkPolicy.
 """
 
-from __future__ import annotations
-
 import base64
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Checks names, kv and actor calls on separate hosts, during random network faults and reboots."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -4,8 +4,6 @@ It sets no timeout, because every wait must end after the network has healed. It
 host, and imports nothing from the tests.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -6,8 +6,6 @@
 - The durable ledger keeps every acknowledged entry at its position, and no entry twice.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Injects faults into a cluster of separate hosts, with clients on every side of each fault."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -6,8 +6,6 @@ torch is installed. After a rank dies, the others must name it, release the grou
 in a recreated group.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import itertools

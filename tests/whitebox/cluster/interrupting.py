@@ -5,8 +5,6 @@ interrupted_at() raises at one of them, as Ctrl-C would. calling_everywhere() ru
 each, as a finalizer would. Nothing is raised in __del__, where Python discards exceptions.
 """
 
-from __future__ import annotations
-
 import dis
 import gc
 import sys

@@ -1,7 +1,5 @@
 """The tests of tests/cluster/test_cli.py that need zray's internals."""
 
-from __future__ import annotations
-
 import json
 
 from tests.cluster.nodes import Place, line_of

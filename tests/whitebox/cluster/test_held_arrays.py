@@ -1,7 +1,5 @@
 """An array that a program holds keeps its values, and the store's memory is freed after it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from textwrap import dedent

@@ -3,8 +3,6 @@
 After each injection, all earlier work must complete and new work must run.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

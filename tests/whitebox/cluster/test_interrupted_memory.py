@@ -1,7 +1,5 @@
 """Tests that a put or a submission that is interrupted at any line leaks no store memory."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """A node deletes the files that a detached job has written, after the job's record."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.nodes import Place

@@ -1,7 +1,5 @@
 """Tests that a generator's unread items fill only a share of the store, at no harm to programs."""
 
-from __future__ import annotations
-
 import pytest
 
 import zray

@@ -1,7 +1,5 @@
 """The tests of tests/cluster/test_lineage.py that need zray's internals."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import zray

@@ -1,7 +1,5 @@
 """The tests of tests/cluster/test_served.py that need zray's internals."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 from typing import Any

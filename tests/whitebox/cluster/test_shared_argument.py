@@ -1,7 +1,5 @@
 """The tests of tests/cluster/test_shared_argument.py that need zray's internals."""
 
-from __future__ import annotations
-
 import pytest
 
 import zray

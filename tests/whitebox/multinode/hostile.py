@@ -1,7 +1,5 @@
 """A fake cluster member that sends arbitrary frames, and a monitor of the target's resources."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

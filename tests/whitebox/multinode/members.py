@@ -1,7 +1,5 @@
 """A fake cluster member with any key and role, which sends the messages that a test gives it."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

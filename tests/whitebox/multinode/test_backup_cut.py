@@ -1,7 +1,5 @@
 """Tests that a backup is a consistent cut of all durable actors, and that its pause always ends."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests collective operations on the direct links between leaders, with faults in those links."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

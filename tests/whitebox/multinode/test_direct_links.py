@@ -3,8 +3,6 @@
 A test makes a link lose bytes by replacing its wire's write(), as a firewall would.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

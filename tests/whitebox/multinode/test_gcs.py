@@ -1,7 +1,5 @@
 """The tests of tests/multinode/test_gcs.py that need zray's internals."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

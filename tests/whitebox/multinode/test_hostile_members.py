@@ -5,8 +5,6 @@ mutated frames, canary pickles and forged messages about other nodes. Afterwards
 tasks, and their memory and descriptor counts must be back to normal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pickle

@@ -1,7 +1,5 @@
 """The tests of tests/multinode/test_ports.py that need zray's internals."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The tests of tests/multinode/test_remote_drivers.py that need zray's internals."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

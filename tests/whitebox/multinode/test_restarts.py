@@ -1,7 +1,5 @@
 """The tests of tests/multinode/test_restarts.py that need zray's internals."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of revival that read or change the manifests of journals."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

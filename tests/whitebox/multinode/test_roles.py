@@ -3,8 +3,6 @@
 Fake members, which have only a key and the protocol, send what their role does not allow.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

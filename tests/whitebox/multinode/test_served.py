@@ -1,7 +1,5 @@
 """The tests of tests/multinode/test_served.py that need zray's internals."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

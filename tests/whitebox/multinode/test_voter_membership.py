@@ -5,8 +5,6 @@ The head loses its tables, recovers them, and transfers the leadership before it
 voters then issue and revoke keys without it, and remove it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

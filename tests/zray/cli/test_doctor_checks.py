@@ -1,7 +1,5 @@
 """Tests the doctor's checks of ports, keys, clocks and versions, with made-up facts."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.cli.doctor_checks import (

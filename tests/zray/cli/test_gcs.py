@@ -1,7 +1,5 @@
 """Tests the fault tolerance summary of `zray-node gcs`."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.cli.gcs import fault_tolerance

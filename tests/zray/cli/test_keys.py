@@ -1,7 +1,5 @@
 """Tests the text and JSON output and the errors of `zray-node keys`."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 tests/cluster/test_lineage.py covers real nodes.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from xml.etree import ElementTree
 

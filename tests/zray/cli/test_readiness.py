@@ -1,7 +1,5 @@
 """Tests what `zray-node status --ready` makes of a node's replies."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the widths of the tables of `status` and `list`."""
 
-from __future__ import annotations
-
 from zray.cli.tables import Column, print_table
 
 ID = "0123456789abcdef" * 2

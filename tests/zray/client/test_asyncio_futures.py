@@ -1,7 +1,5 @@
 """Tests the futures behind `await ref`, with a fake client that completes them in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Tests a process's pool of extents: prefetching, reuse and returning them to the node."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

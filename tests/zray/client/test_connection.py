@@ -1,7 +1,5 @@
 """Tests that the sender and the I/O thread send each message once and in order."""
 
-from __future__ import annotations
-
 import math
 import threading
 from types import SimpleNamespace

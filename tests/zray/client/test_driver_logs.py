@@ -1,7 +1,5 @@
 """Tests that worker output is written to whatever streams the driver has, or dropped."""
 
-from __future__ import annotations
-
 import io
 import sys
 

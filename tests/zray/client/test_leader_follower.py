@@ -1,7 +1,5 @@
 """Tests which follower threads are woken while a leader thread reads."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests how a client batches lineage records for its node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

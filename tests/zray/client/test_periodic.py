@@ -1,7 +1,5 @@
 """Tests the flush timer, and the steps by which an event loop drives a session."""
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 from typing import Any

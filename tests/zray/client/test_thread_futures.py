@@ -1,7 +1,5 @@
 """Tests when concurrent.futures futures flush their submissions, with a fake client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Tests the printing of unhandled errors: once per kind, with a count."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray import errors

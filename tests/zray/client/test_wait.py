@@ -3,8 +3,6 @@
 Cost is measured in lookups of results, not in seconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 from collections import deque

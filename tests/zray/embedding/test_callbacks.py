@@ -1,7 +1,5 @@
 """Tests the order, time budget and error handling of the callbacks that process() runs."""
 
-from __future__ import annotations
-
 import logging
 import math
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Tests what one process() call of an embedded session polls, with a fake client."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

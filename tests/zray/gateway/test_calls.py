@@ -1,7 +1,5 @@
 """Tests the gateway's state machine with departing and slow clients, bad names and deaths."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest import mock

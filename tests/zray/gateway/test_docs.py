@@ -4,8 +4,6 @@ The actor is built from the page's code. A row lists what a client sends and eve
 gets. The fourth frame is written as its decoded MessagePack value, and … matches any text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import struct

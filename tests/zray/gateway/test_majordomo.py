@@ -1,7 +1,5 @@
 """Tests Majordomo clients of the gateway, beyond the documented examples."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

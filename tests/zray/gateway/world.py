@@ -4,8 +4,6 @@ World acts as the I/O layer: it looks up actors, decodes arguments as a worker d
 and collects replies. A coroutine that blocks stays open until its call is cancelled.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from typing import Any

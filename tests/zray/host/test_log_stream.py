@@ -1,7 +1,5 @@
 """Tests that a node's log timestamps each line and survives a full disk."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests that freed memory is reused without page faults, in a separate process."""
 
-from __future__ import annotations
-
 import platform
 import subprocess
 import sys

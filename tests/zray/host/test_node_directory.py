@@ -1,7 +1,5 @@
 """Tests a node's directory: process ids, permissions and the default location."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

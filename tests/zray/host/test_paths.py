@@ -1,7 +1,5 @@
 """Tests that file names that are not UTF-8 round-trip through messages."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the detection of CPUs, memory and GPUs, with fake cgroup and driver files."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

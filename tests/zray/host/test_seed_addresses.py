@@ -1,7 +1,5 @@
 """Tests the list of a cluster's voters that is stored beside its keys."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that an uncaught exception in a zray thread exits the process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

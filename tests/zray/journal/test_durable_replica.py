@@ -1,7 +1,5 @@
 """Tests that the replica of a durable journal opens correctly after a power cut."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests an actor's journal file under kills, compaction, corruption and replication."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Tests the precedence, parsing and validation of settings, and node directories."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

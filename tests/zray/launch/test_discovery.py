@@ -1,7 +1,5 @@
 """Tests which node a driver connects to, for each kind of address and for none."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

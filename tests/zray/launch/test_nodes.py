@@ -1,7 +1,5 @@
 """Tests where a node's directory is created, and the check whether its node is alive."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 Tests that close streams or exhaust descriptors run in a subprocess.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

@@ -1,7 +1,5 @@
 """Both ends of peer links in one process, on loopback, driven by one poll loop."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -1,7 +1,5 @@
 """Tests that messages to a node that stops reading are kept and arrive in order."""
 
-from __future__ import annotations
-
 import socket
 import tempfile
 import threading

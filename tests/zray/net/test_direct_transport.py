@@ -1,7 +1,5 @@
 """Tests direct channels, with both ends in one process: framing, tokens and buffering."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

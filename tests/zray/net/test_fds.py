@@ -1,7 +1,5 @@
 """Tests high-numbered descriptors, and descriptors that a forked child releases."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import resource

@@ -1,7 +1,5 @@
 """Tests which keys the gateway's port accepts, with plain DEALER sockets on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """Tests the gateway port's limits on clients before and after authentication."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable, Iterator

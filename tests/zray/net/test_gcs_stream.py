@@ -1,7 +1,5 @@
 """Tests the streams between the GCS process and its clients, with both ends in this process."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

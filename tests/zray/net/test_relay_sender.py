@@ -1,7 +1,5 @@
 """Tests the streams on which a node relays messages to its processes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -3,8 +3,6 @@
 The tests that run a second user need root.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Tests the sockets of bridges with peers that are slow, stalled or gone."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the framing of the unix stream to the node, and descriptor passing."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests the wakeup descriptor, including a close that races with other threads."""
 
-from __future__ import annotations
-
 import os
 import threading
 

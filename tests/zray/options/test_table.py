@@ -1,7 +1,5 @@
 """Tests the defaults, validation and error messages of task, actor and method options."""
 
-from __future__ import annotations
-
 import ast
 import pickle
 from dataclasses import fields

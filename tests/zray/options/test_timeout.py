@@ -1,7 +1,5 @@
 """Tests which values are accepted as a timeout."""
 
-from __future__ import annotations
-
 import math
 from datetime import timedelta
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tests that ids encode their node, and that the processes of a node have distinct ids."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests named() and split(), which add and remove the name prefix of a log line."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.protocol.log_lines import LineBuffer, name_prefix, split

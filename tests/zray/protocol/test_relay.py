@@ -1,7 +1,5 @@
 """Tests the fragmentation and reassembly of messages that are relayed between nodes."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

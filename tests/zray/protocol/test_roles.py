@@ -1,7 +1,5 @@
 """Tests which roles a key may claim, and which roles may send each peer message."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.protocol import peer_messages

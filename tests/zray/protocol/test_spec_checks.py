@@ -1,7 +1,5 @@
 """Tests what a node requires of the specs of tasks and actors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

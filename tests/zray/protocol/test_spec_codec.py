@@ -1,7 +1,5 @@
 """Tests the codec between an actor's typed records and the map in which they are stored."""
 
-from __future__ import annotations
-
 import re
 import tarfile
 from pathlib import Path

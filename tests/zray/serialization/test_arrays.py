@@ -1,7 +1,5 @@
 """Tests the serialization of numpy scalars, and of arrays inside other values."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

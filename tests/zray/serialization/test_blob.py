@@ -1,7 +1,5 @@
 """Tests that blobs round-trip values, avoid copying large buffers and report refs."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import struct

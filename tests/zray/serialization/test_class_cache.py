@@ -1,7 +1,5 @@
 """Tests that by-value classes and functions are sent once, with cloudpickle's semantics."""
 
-from __future__ import annotations
-
 import functools
 import random
 import subprocess

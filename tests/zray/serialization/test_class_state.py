@@ -1,7 +1,5 @@
 """Tests that unpickling leaves local classes unchanged and updates foreign ones."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that closures of one code object share a template and keep their own values."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the per-thread collectors that record refs during pickling."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 

@@ -1,7 +1,5 @@
 """Tests that an exception reaches its caller with its type, fields and traceback."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests exporting and loading functions: content ids, captures and size limits."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

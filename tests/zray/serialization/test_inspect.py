@@ -1,7 +1,5 @@
 """Tests that inspect_serializability() names the innermost unpicklable member."""
 
-from __future__ import annotations
-
 import ctypes
 import io
 import threading

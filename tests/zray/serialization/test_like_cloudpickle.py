@@ -1,7 +1,5 @@
 """Tests that a receiver sees a sequence of values exactly as with plain cloudpickle."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

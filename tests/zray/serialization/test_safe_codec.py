@@ -1,7 +1,5 @@
 """Tests that the data-only codec round-trips values and never executes its input."""
 
-from __future__ import annotations
-
 import enum
 import pickle
 import struct

@@ -1,7 +1,5 @@
 """Tests that source text is published once, and that code runs without it."""
 
-from __future__ import annotations
-
 import inspect
 import linecache
 import os

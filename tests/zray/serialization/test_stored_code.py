@@ -1,7 +1,5 @@
 """Tests that classes and functions pickled by earlier releases can still be loaded."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests that a tensor arrives as with plain pickle, and that the original is unchanged."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Any
 

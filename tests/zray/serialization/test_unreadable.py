@@ -1,7 +1,5 @@
 """Tests that a member that cannot be unpickled is named by its path in the value."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Any
 

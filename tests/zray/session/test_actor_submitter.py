@@ -3,8 +3,6 @@
 A Hypothesis state machine simulates an actor that dies and restarts at any moment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import Mock

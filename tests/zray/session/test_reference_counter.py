@@ -3,8 +3,6 @@
 tests/property/test_references_machine.py covers random orders against a real object directory.
 """
 
-from __future__ import annotations
-
 import _thread
 import signal
 import sys

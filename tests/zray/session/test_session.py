@@ -1,7 +1,5 @@
 """Tests Session's message handling: pending arguments, worker deaths and generators."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

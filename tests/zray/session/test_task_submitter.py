@@ -1,7 +1,5 @@
 """Tests the task submitter: batching, numbering, duplicate results and retries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgpack

@@ -1,7 +1,5 @@
 """Tests the tracking of errors that were never retrieved."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

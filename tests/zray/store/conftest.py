@@ -1,7 +1,5 @@
 """Fixture for the table in which a node's workers record their started calls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

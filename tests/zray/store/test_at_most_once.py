@@ -1,7 +1,5 @@
 """Tests the records that a worker keeps in shared memory for at-most-once tasks."""
 
-from __future__ import annotations
-
 import os
 import signal
 

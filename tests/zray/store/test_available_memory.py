@@ -1,7 +1,5 @@
 """Tests the available memory calculation with fake /proc and cgroup (v1 and v2) files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests objects that are allocated on disk, with short writes and a full disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 

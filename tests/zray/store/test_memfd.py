@@ -1,7 +1,5 @@
 """Tests commit(), which allocates a memfd's pages, under signals and on a full mount."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests the shared-memory segment: sharing, sealing, prefaulting and allocation errors."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Tests the table from which a node learns which calls a dead worker had started."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Tests copy-on-write views of the segment: private writes, release and fallbacks."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

@@ -30,8 +30,6 @@ The implementation, from the bottom up (the first five do no I/O):
     algorithms.py      the operations on one node and on several
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

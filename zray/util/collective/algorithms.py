@@ -4,8 +4,6 @@ On several nodes, an operation first reduces or gathers within each node. The no
 exchange those results, and each leader broadcasts the outcome within its node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np

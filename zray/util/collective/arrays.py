@@ -3,8 +3,6 @@
 This module never imports torch: a caller that passes a tensor has already done so.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -5,8 +5,6 @@ then form a full mesh of Unix sockets, authenticated by that key. The node's lea
 shared memory and passes its descriptor to the others.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import secrets

@@ -5,8 +5,6 @@ Rounds alternate between the two lanes, so no rank overwrites data that a slower
 rank cannot get two rounds ahead without passing a barrier with it.
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 import numpy as np

@@ -4,8 +4,6 @@ Any exception in the middle of an operation aborts the group, because the ranks 
 step. The rank writes the reason to shared memory for the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from threading import Lock
 

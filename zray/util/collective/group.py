@@ -3,8 +3,6 @@
 The first failure is final, and every later operation raises the same CollectiveError.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

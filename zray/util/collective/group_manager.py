@@ -1,7 +1,5 @@
 """Creates, looks up and leaves the collective groups of this process."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -10,8 +10,6 @@ fetches and reduces all arrays, which saves a round. Every path reduces in the o
 so all give the same bits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ Each rank publishes its round number in shared memory. A waiting rank spins brie
 and the last rank to arrive wakes the sleepers. If a rank dies or times out, the group fails.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

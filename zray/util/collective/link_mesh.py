@@ -4,8 +4,6 @@ The nodes open the connections in the background (zray/client/direct_links.py). 
 a part of the first round.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import select

@@ -8,8 +8,6 @@ acknowledged its message, or the rendezvous actor holds a copy, the *deposit*. A
 the peer's message has not acknowledged it, so the peer deposits it, and the leader fetches it.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections import deque

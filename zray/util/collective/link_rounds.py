@@ -4,8 +4,6 @@ A deposit is an exchange between the two leaders of a pair. The actor thus repor
 does without links.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

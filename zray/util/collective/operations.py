@@ -4,8 +4,6 @@ Each takes numpy arrays or torch tensors and writes its result in place. All ran
 call the same operations in the same order. send() and recv() involve only two ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any

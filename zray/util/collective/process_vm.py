@@ -4,8 +4,6 @@ The system may forbid this (kernel.yama.ptrace_scope), so shm_algorithms.py prob
 reads only addresses that their owner has published, and never writes to another process.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

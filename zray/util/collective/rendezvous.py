@@ -4,8 +4,6 @@ There is one actor per job and namespace, for any number of groups. It is an asy
 ranks use no CPU. It treats payloads as opaque.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Mapping, Sequence

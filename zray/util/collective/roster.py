@@ -1,7 +1,5 @@
 """Tracks which ranks have arrived at a join or an exchange, and their payloads."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -9,8 +9,6 @@ The segment is an anonymous file, so it is freed with the last rank, however tha
 An eight-byte word is written atomically, and fence() orders it after earlier writes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import mmap
 import os

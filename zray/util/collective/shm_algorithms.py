@@ -5,8 +5,6 @@ number of steps. Reductions always combine in rank order, so all ranks get bit-i
 The generators never block: intra_node.py runs them, and tests interleave them in any order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 

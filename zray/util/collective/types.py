@@ -1,7 +1,5 @@
 """ReduceOp and Backend, under Ray's names."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Any
 

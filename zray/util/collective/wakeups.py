@@ -4,8 +4,6 @@ Each pair of ranks has one socket. A byte wakes a sleeping rank, which then chec
 End of file means that the peer is gone, however it exited.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 

@@ -5,8 +5,6 @@ sb3.py         SB3VecEnv, with the API of Stable-Baselines3, which is imported o
 factories.py   creates the environments in an actor, with the driver's registry
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from zray.util.gymnasium.vector_env import VectorEnv

@@ -5,8 +5,6 @@ neither, so it gets a copy. Each entry is an object of its own, because an entry
 copied must fail only the programs that use it.
 """
 
-from __future__ import annotations
-
 import copy
 import importlib
 import multiprocessing

@@ -4,8 +4,6 @@ Each actor runs one DummyVecEnv, so the installed Stable-Baselines3 decides how 
 infos work, and the results equal those of one DummyVecEnv with all environments.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterable, Sequence
 from typing import Any

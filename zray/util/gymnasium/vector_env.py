@@ -5,8 +5,6 @@ the installed Gymnasium decides how resets and infos work. An actor steps severa
 step costs one call per actor.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial, wraps

@@ -1,7 +1,5 @@
 """Tests how the ranks of a node connect, with real sockets and one thread per rank."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

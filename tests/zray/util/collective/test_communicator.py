@@ -1,7 +1,5 @@
 """Tests wakeups, timeouts and failures among ranks of one node, with one thread per rank."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Tests how a rank reports mismatched calls and late or dead ranks."""
 
-from __future__ import annotations
-
 import pytest
 
 from zray.errors import CollectiveError

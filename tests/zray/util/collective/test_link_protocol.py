@@ -1,7 +1,5 @@
 """Tests the state machines of the links between leaders, with a link that fails at every byte."""
 
-from __future__ import annotations
-
 import random
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Tests the rendezvous actor in one event loop, without a process."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

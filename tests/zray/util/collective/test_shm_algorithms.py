@@ -3,8 +3,6 @@
 Each rank advances at random up to its next barrier. The results are compared with numpy.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Iterator, Sequence
