@@ -221,7 +221,7 @@ def _signature(value: Any) -> str:
         return ""
     try:
         parameters = [*inspect.signature(value).parameters.values()]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""
     if parameters and parameters[0].name == "self":
         parameters = parameters[1:]

@@ -7,7 +7,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T],
     timeout_s: float = 30.0,
     *,

@@ -42,7 +42,7 @@ def describe_children(out: TextIO) -> None:
             if asked:
                 # zray's processes dump their stacks to stderr with faulthandler.
                 os.kill(child.pid, signal.SIGUSR1)
-        except (psutil.NoSuchProcess, ProcessLookupError, PermissionError):
+        except psutil.NoSuchProcess, ProcessLookupError, PermissionError:
             continue
         out.write(f"  child {line}; waits in {where or '0'}; stacks asked for: {asked}\n")
     out.flush()

@@ -211,7 +211,7 @@ class _InputPart(DAGNode):
         arguments = args if isinstance(self._key, int) else kwargs
         try:
             return arguments[self._key]
-        except (IndexError, KeyError):
+        except IndexError, KeyError:
             raise TypeError(f"execute() was not given the argument {self._key!r}") from None
 
 

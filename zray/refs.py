@@ -11,7 +11,7 @@ import warnings
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from zray import errors
 from zray.client.asyncio_futures import asyncio_future_of
@@ -40,7 +40,7 @@ def set_current(current: Callable[[], CoreWorker]) -> None:
     _current = current
 
 
-class ObjectRef(Generic[T_co]):
+class ObjectRef[T_co]:
     """A reference to a value that may not have been computed yet.
 
     Pass it to zray.get() or ``await`` it to obtain the value, or pass it to a task or actor call as
@@ -344,7 +344,7 @@ def _reduce_in_value(ref: ObjectRef[Any], refs: list[Any]) -> tuple[Any, ...]:
 reducers_of_refs[ObjectRef] = _reduce_in_value
 
 
-class ObjectRefGenerator(Generic[T]):
+class ObjectRefGenerator[T]:
     """An iterator over the refs of the items that a generator task or method yields.
 
     Use it with ``for`` or ``async for``, or pass it to zray.wait(). Items arrive in order while the

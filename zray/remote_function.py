@@ -604,5 +604,5 @@ def positional(function: Callable[..., Any]) -> tuple[float, float]:
         return code.co_argcount - len(function.__defaults__ or ()), maximum
     try:
         return positional_bounds(signature_of(function).parameters.values())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return 0, inf  # Some builtins have no signature.

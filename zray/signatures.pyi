@@ -43,8 +43,7 @@ from typing import (
     Unpack,
     overload,
 )
-
-from typing_extensions import TypeVar as TypeVarWithDefault
+from typing import TypeVar as TypeVarWithDefault
 
 from zray import keyed_actors
 from zray.options.restart_policy import RestartPolicy
@@ -166,7 +165,7 @@ class MethodKeywords(DeclaredKeywords, CallKeywords, total=False):
 
 # -------------------------------------------------------------------------------- remote callables
 
-class Submit(Generic[CallableT_co]):
+class Submit[CallableT_co: Callable[..., Any]]:
     """The type of `.remote`, which has the parameters and the return type of a callable.
 
     For a function from int to str, that callable is Callable[[int], ObjectRef[str]]. For an actor
@@ -251,7 +250,7 @@ class Submit(Generic[CallableT_co]):
         self: Submit[Callable[Concatenate[A, A, A, A, A, A, A, A, P], V]], *args: A | ObjectRef[A]
     ) -> V: ...
 
-class SubmitEach(Generic[CallableT_co]):
+class SubmitEach[CallableT_co: Callable[..., Any]]:
     """The type of `.map`, which makes one call per item of one or more iterables."""
 
     @overload
@@ -270,7 +269,7 @@ class SubmitEach(Generic[CallableT_co]):
         *others: Iterable[Any],
     ) -> Sequence[V]: ...
 
-class SubmitItem(Generic[CallableT_co]):
+class SubmitItem[CallableT_co: Callable[..., Any]]:
     """The type of a batched method's `.remote`, which takes one item of each list.
 
     No type maps over parameters, so only the first three positional arguments are checked.
@@ -304,7 +303,7 @@ class SubmitItem(Generic[CallableT_co]):
         **kwargs: Any,
     ) -> V: ...
 
-class RemoteFunction(Generic[P, V]):
+class RemoteFunction[**P, V]:
     """A function decorated with `@remote`. P is its parameters, and `.remote` returns V."""
 
     @property
@@ -320,7 +319,7 @@ class RemoteFunction(Generic[P, V]):
     @property
     def map(self) -> SubmitEach[Callable[P, V]]: ...
 
-class ActorMethod(Generic[P, R, V]):
+class ActorMethod[**P, R, V]:
     """A method decorated with `@method`. A direct call returns R, and `.remote` returns V."""
 
     @property
@@ -335,7 +334,7 @@ class ActorMethod(Generic[P, R, V]):
         self, *, num_returns: int, **options: Unpack[CallKeywords]
     ) -> ActorMethod[P, R, list[ObjectRef[Any]]]: ...
 
-class BatchedMethod(Generic[P, R, V]):
+class BatchedMethod[**P, R, V]:
     """A method with batch_size. A direct call takes lists, and `.remote` takes their items."""
 
     @property
@@ -350,7 +349,7 @@ class BatchedMethod(Generic[P, R, V]):
         self, *, num_returns: int, **options: Unpack[CallKeywords]
     ) -> BatchedMethod[P, R, list[ObjectRef[Any]]]: ...
 
-class ActorClass(Generic[CallableT_co]):
+class ActorClass[CallableT_co: Callable[..., Any]]:
     """A class decorated with `@remote`. Its `.remote` returns a handle, typed as an instance."""
 
     @property
@@ -548,13 +547,15 @@ class SeveralReturnsMethodDecorator(Protocol):
     ) -> ActorMethod[P, R, list[ObjectRef[Any]]]: ...
 
 @overload
-def remote(target: ActorT, /) -> ActorT: ...
+def remote[ActorT: type[Actor]](target: ActorT, /) -> ActorT: ...
 @overload
-def remote(target: ClassT, /) -> ActorClass[ClassT]: ...
+def remote[ClassT: type](target: ClassT, /) -> ActorClass[ClassT]: ...
 @overload
-def remote(target: Callable[P, Iterator[R]], /) -> RemoteFunction[P, ObjectRefGenerator[R]]: ...
+def remote[**P, R](
+    target: Callable[P, Iterator[R]], /
+) -> RemoteFunction[P, ObjectRefGenerator[R]]: ...
 @overload
-def remote(target: Callable[P, R], /) -> RemoteFunction[P, ObjectRef[R]]: ...
+def remote[**P, R](target: Callable[P, R], /) -> RemoteFunction[P, ObjectRef[R]]: ...
 @overload
 def remote(
     *, num_returns: OneReturn = None, **options: Unpack[RemoteKeywords]
@@ -562,19 +563,21 @@ def remote(
 @overload
 def remote(*, num_returns: int, **options: Unpack[RemoteKeywords]) -> SeveralReturnsDecorator: ...
 @overload
-def method(
+def method[**P, R](
     function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /
 ) -> ActorMethod[P, Coroutine[Any, Any, R], ObjectRef[R]]: ...
 @overload
-def method(
+def method[**P, R](
     function: Callable[Concatenate[Any, P], AsyncIterator[R]], /
 ) -> ActorMethod[P, AsyncIterator[R], ObjectRefGenerator[R]]: ...
 @overload
-def method(
+def method[**P, R](
     function: Callable[Concatenate[Any, P], Iterator[R]], /
 ) -> ActorMethod[P, Iterator[R], ObjectRefGenerator[R]]: ...
 @overload
-def method(function: Callable[Concatenate[Any, P], R], /) -> ActorMethod[P, R, ObjectRef[R]]: ...
+def method[**P, R](
+    function: Callable[Concatenate[Any, P], R], /
+) -> ActorMethod[P, R, ObjectRef[R]]: ...
 @overload
 def method(
     *, batch_size: None = None, num_returns: OneReturn = None, **options: Unpack[DeclaredKeywords]
@@ -592,13 +595,13 @@ def method(
     *, batch_size: int, num_returns: int, **options: Unpack[DeclaredKeywords]
 ) -> SeveralReturnsBatchedMethodDecorator: ...
 @overload
-def get(refs: ObjectRef[T], *, timeout: float | None = None, writable: bool = False) -> T: ...
+def get[T](refs: ObjectRef[T], *, timeout: float | None = None, writable: bool = False) -> T: ...
 @overload
-def get(
+def get[T](
     refs: Sequence[ObjectRef[T]], *, timeout: float | None = None, writable: bool = False
 ) -> list[T]: ...
-def put(value: T) -> ObjectRef[T]: ...
-def wait(
+def put[T](value: T) -> ObjectRef[T]: ...
+def wait[T](
     refs: Sequence[T],
     *,
     num_returns: int = 1,

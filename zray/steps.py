@@ -17,7 +17,7 @@ _R = TypeVar("_R")
 
 
 @calls_user_code
-def step(function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+def step[**P, R](function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
     """Call a function, and journal its result or exception before returning it.
 
     If the calling method runs again, after a crash or in a replay, it gets that outcome and the

@@ -112,7 +112,7 @@ def watch_route(runtime: CoreWorker, route: ActorRoute, key: bytes | None) -> Ob
     runtime.hooks.on_unreplayable()
     try:
         route = runtime.actors.resolver.refreshed(route)
-    except (errors.ClusterError, errors.ActorUnavailableError):
+    except errors.ClusterError, errors.ActorUnavailableError:
         if route.durable and route.state == UNBOUND:
             raise  # Any other route has an id whose end its owner node will report.
     try:

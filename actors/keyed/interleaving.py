@@ -19,7 +19,7 @@ open, and False to block in every plain wait.
 from collections import Counter
 from collections.abc import Collection
 from enum import Enum, auto
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from zray.protocol import knobs
 
@@ -37,7 +37,7 @@ class Mode(Enum):
     OPEN = auto()
 
 
-class Interleaving(Generic[T]):
+class Interleaving[T]:
     """The plain waits of one shard's turns."""
 
     def __init__(self, option: bool | None, *, has_readers: bool = False) -> None:

@@ -166,7 +166,7 @@ class ShardStore(StateStore):
     def label(self, key: bytes) -> str:
         try:
             shown = unpack_key(key)
-        except (ValueError, TypeError):  # A gateway may send any bytes, and only that call fails.
+        except ValueError, TypeError:  # A gateway may send any bytes, and only that call fails.
             shown = key
         return f"{self.instance_class.__name__}({shown!r})"
 

@@ -222,7 +222,7 @@ def describe(work: Work) -> str:
 @calls_user_code
 def run_in_steps(
     function: Callable[[], Any], step: Callable[[], AbstractContextManager[None]]
-) -> Generator[Any, Any, None]:
+) -> Generator[Any, Any]:
     """Call a function and await its result, with a context around the code between two awaits."""
     with step():
         result = function()

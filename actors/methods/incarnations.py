@@ -9,7 +9,7 @@ a lock around lookup() and register().
 """
 
 from collections import OrderedDict
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from zray.protocol import knobs
 from zray.protocol.rows import ActorStart
@@ -32,7 +32,7 @@ class LiveActor(Protocol):
 A = TypeVar("A", bound=LiveActor)
 
 
-class Incarnations(Generic[A]):
+class Incarnations[A: LiveActor]:
     """The current, future and dead incarnations of one worker's actors."""
 
     def __init__(self) -> None:

@@ -168,7 +168,7 @@ class Callers:
             knobs.reached("_EARLY_CANCELS_MAX")
             try:
                 oldest, arrived_at = next(iter(cancels.items()))
-            except (RuntimeError, StopIteration, KeyError):
+            except RuntimeError, StopIteration, KeyError:
                 return  # A mailbox has removed an entry in another thread.
             if now - arrived_at < _IN_TRANSIT_S:
                 return

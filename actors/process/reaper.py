@@ -178,7 +178,7 @@ def _is_child(pid: str) -> bool:
             _pid_and_name, _bracket, fields = stat.read().rpartition(b")")
             _state, parent_pid, *_rest = fields.split()
             return int(parent_pid) == os.getpid()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

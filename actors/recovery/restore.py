@@ -201,7 +201,7 @@ class Restorer:
         instance, durability = self._instance, self._parts.durability
         try:
             yield
-        except (errors.ReplayError, errors.DurabilityError, errors.RuntimeEnvSetupError):
+        except errors.ReplayError, errors.DurabilityError, errors.RuntimeEnvSetupError:
             raise
         except Exception as error:
             is_stored = instance.code_changes.current.stage == REPLAY

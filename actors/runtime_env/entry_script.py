@@ -4,6 +4,8 @@ The command gets a script, as in Ray, because `uv run` does not accept Python's 
 may run in another Python, so this file imports only the standard library at the top.
 """
 
+from __future__ import annotations
+
 import json
 import os
 import resource

@@ -28,7 +28,7 @@ def demand_s() -> float:
         with open("/proc/self/schedstat", "rb", buffering=0) as file:
             _running_ns, runnable_ns, *_rest = file.read().split()
             return used_s + int(runnable_ns) / 1e9
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return used_s  # On a busy machine, the process may then appear to be blocked.
 
 

@@ -48,7 +48,9 @@ _SCAN_STEP = knobs.tunes(50)
 RecordT = TypeVar("RecordT", bound=Record)
 
 
-def record_of(state: State, table: str, key: bytes, record_class: type[RecordT]) -> RecordT | None:
+def record_of[RecordT: Record](
+    state: State, table: str, key: bytes, record_class: type[RecordT]
+) -> RecordT | None:
     """Return the stored record of a node, job or actor, or None."""
     entry = state.get(table, key)
     return None if entry is None else record_class.unpack(entry.value)

@@ -453,7 +453,7 @@ class _Batch:
                 self._machine.raft_handler(command)  # Only the leader knows which voters answer.
             result, writes = apply(self.write_batch, command, self._now)
             self.write_batch.write(writes)
-        except (GcsUnavailableError, DamagedError):
+        except GcsUnavailableError, DamagedError:
             raise  # A disk error is transient, so it must not be stored as the command's reply.
         except Exception as error:
             return _error_reply(error)

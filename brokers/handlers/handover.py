@@ -255,7 +255,7 @@ class Handovers:
             count = int(json.loads(path.read_bytes())["calls"])
         except FileNotFoundError:
             return
-        except (OSError, ValueError, KeyError, TypeError):  # A power loss may leave it empty.
+        except OSError, ValueError, KeyError, TypeError:  # A power loss may leave it empty.
             count = 0
         text = (
             f"up to {count or 'an unknown number of'} calls of exited programs may not have run:"

@@ -49,7 +49,7 @@ RPC_HANDLERS: dict[type[Message], Handler[Any]] = {
 }
 
 
-def _handles(kind: type[R]) -> Callable[[Handler[R]], Handler[R]]:
+def _handles[R: messages.Rpc](kind: type[R]) -> Callable[[Handler[R]], Handler[R]]:
     return partial(RPC_HANDLERS.setdefault, kind)
 
 

@@ -500,7 +500,7 @@ class SpillbackHandlers:
         return True
 
 
-def _decode_forwarded(decoder: Decoder[M], packed: bytes) -> M:
+def _decode_forwarded[M: Message](decoder: Decoder[M], packed: bytes) -> M:
     """Decode a message for or from a worker that another node has forwarded."""
     try:
         return decoder.decode(packed)

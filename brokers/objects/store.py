@@ -183,7 +183,7 @@ class Store:
                 if extent.fresh:
                     self.segment.commit(extent.offset, extent.nbytes)
                 is_written = self.segment.fill(extent.offset, nbytes, value)
-        except (ObjectStoreFullError, OutOfDiskError):  # The host has no space left.
+        except ObjectStoreFullError, OutOfDiskError:  # The host has no space left.
             is_written = False
         if is_written:
             self.registered(extent.offset)

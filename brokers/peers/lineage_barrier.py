@@ -10,7 +10,7 @@ replica.
 """
 
 from collections import deque
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from zray.protocol.ids import ProcessId
 
@@ -18,7 +18,7 @@ Outgoing = TypeVar("Outgoing")
 """An outgoing message of a process."""
 
 
-class LineageBarrier(Generic[Outgoing]):
+class LineageBarrier[Outgoing]:
     """The outgoing messages of local processes that must not leave the node yet."""
 
     def __init__(self) -> None:

@@ -7,12 +7,12 @@ cancels a coroutine, so the owner of a Future must complete it even if a peer is
 """
 
 from collections.abc import Awaitable, Coroutine, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 
 
-class Future(Generic[T]):
+class Future[T]:
     """A result or an error that one coroutine awaits. Only the first completion counts."""
 
     __slots__ = ("_error", "_result", "is_done", "waiter")
@@ -50,7 +50,7 @@ def resume(coroutine: Coroutine[Any, None, None]) -> None:
     future.waiter = coroutine
 
 
-def start(work: Awaitable[T]) -> Future[T]:
+def start[T](work: Awaitable[T]) -> Future[T]:
     """Run work concurrently with the caller, which must await the returned Future."""
     future: Future[T] = Future()
 
@@ -66,7 +66,7 @@ def start(work: Awaitable[T]) -> Future[T]:
     return future
 
 
-async def gather(*work: Awaitable[T]) -> list[T]:
+async def gather[T](*work: Awaitable[T]) -> list[T]:
     """Run all work concurrently, and return the results in order. The first error propagates."""
     futures = [start(each) for each in work]
     return [await future for future in futures]

@@ -37,7 +37,7 @@ def _source(directory: str, cluster: dict[str, Any]) -> str:
     try:
         plain, _seen = key_files.read(keys)
         return str(plain["roster"]["cluster"])
-    except (SecurityError, LookupError, TypeError):
+    except SecurityError, LookupError, TypeError:
         return ""  # The node needs these keys too, so it will exit and report the error.
 
 

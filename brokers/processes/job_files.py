@@ -27,7 +27,7 @@ async def collect_job_files(
         try:
             job_ids = os.listdir(os.path.join(directory, MARKS_DIRECTORY))
             keys = await kv("keys", [NAMESPACE, RECORD_PREFIX]) if job_ids else ()
-        except (OSError, errors.GcsError):
+        except OSError, errors.GcsError:
             continue  # No job has left files here, or the next check reads again.
         kept = {os.fsdecode(key.removeprefix(RECORD_PREFIX)) for key in keys}
         for job_id in sorted(set(job_ids) - kept):

@@ -5,7 +5,7 @@ send(). The I/O layer carries everything out in the order in which it was added,
 machine controls the order of messages.
 """
 
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from msgspec import Struct
 
@@ -30,7 +30,7 @@ class Send(Struct):
     payloads: tuple[bytes, ...] = ()
 
 
-class Outbox(list[Command | Notify | Send], Generic[Command]):
+class Outbox[Command](list[Command | Notify | Send]):
     """The pending commands of one state machine."""
 
     __slots__ = ()

@@ -56,7 +56,7 @@ class TimeSlicer:
         self._is_scheduling = False
 
 
-def in_steps(rows: Iterable[T], *, times: int = 1) -> Iterator[list[T]]:
+def in_steps[T](rows: Iterable[T], *, times: int = 1) -> Iterator[list[T]]:
     """Yield the rows of each step, so that the caller can pause between them.
 
     Args:

@@ -41,7 +41,7 @@ def host_usage() -> dict[str, Any]:
         with open("/proc/meminfo", "rb") as file:
             memory = {line.split(b":")[0]: int(line.split()[1]) << 10 for line in file}
         total, free = memory[b"MemTotal"], memory[b"MemAvailable"]
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return UNKNOWN
     return {
         "cpu_busy_s": (sum(ticks) - ticks[3] - ticks[4]) / _TICKS_S,  # Minus idle and iowait.

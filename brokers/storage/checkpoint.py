@@ -121,7 +121,7 @@ class Checkpoint:
                     file.write(_U64.pack(number) + page[_U64.size :])
                 file.flush()
                 os.fsync(file.fileno())
-        except (FileNotFoundError, struct.error):
+        except FileNotFoundError, struct.error:
             return False
         return True
 

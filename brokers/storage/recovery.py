@@ -22,7 +22,7 @@ _T = TypeVar("_T")
 _SALVAGE_S = 60.0
 
 
-def open_with_recovery(path: Path, open_store: Callable[[], _T], *, salvage: bool = True) -> _T:
+def open_with_recovery[T](path: Path, open_store: Callable[[], _T], *, salvage: bool = True) -> _T:
     """Return `open_store()`. If it finds damage, recover the directory and call it again.
 
     Args:

@@ -332,7 +332,7 @@ class EventRing:
         """Parse a batch. A malformed one yields no events and is counted once."""
         try:
             records = msgpack.unpackb(packed, strict_map_key=False)
-        except (ValueError, msgpack.UnpackException):
+        except ValueError, msgpack.UnpackException:
             records = None
         if isinstance(records, list) and all(map(_is_event, records)):
             return records

@@ -69,7 +69,7 @@ def _lost_s(cluster: Cluster, signum: int, name: str) -> tuple[float, float]:
     started = time.perf_counter()
     try:
         zray.get(call, timeout=measuring.WAIT_S)
-    except (errors.ActorDiedError, errors.NodeDiedError):
+    except errors.ActorDiedError, errors.NodeDiedError:
         error_s = time.perf_counter() - started
     else:
         raise RuntimeError("the call returned although its node is lost")

@@ -63,7 +63,7 @@ def measure(bench: Bench) -> list[Curve]:
 
 
 @contextmanager
-def _bare(folder: Path) -> Generator[Turn, None, None]:
+def _bare(folder: Path) -> Generator[Turn]:
     with LmdbStore(folder / "bare", durability="disk", history_len_max=0) as store:
 
         def commit() -> None:
@@ -74,7 +74,7 @@ def _bare(folder: Path) -> Generator[Turn, None, None]:
 
 
 @contextmanager
-def _log(folder: Path) -> Generator[Turn, None, None]:
+def _log(folder: Path) -> Generator[Turn]:
     path = folder / "log"
     log = WriteAheadLog(DiskWalDirectory(path), path)
     log.recover(0)
@@ -91,7 +91,7 @@ def _put(asker: Asker) -> Turn:
 
 
 @contextmanager
-def _three_voters() -> Generator[str, None, None]:
+def _three_voters() -> Generator[str]:
     """Start three voters, and yield the leader's endpoint."""
     with Cluster() as cluster:
         for _ in range(3):

@@ -97,7 +97,7 @@ class Load:
         """Get a reference. Either right(value) must hold, or the error must be a typed one."""
         try:
             value = zray.get(ref, timeout=GET_TIMEOUT_S)
-        except (GetTimeoutError, InternalError, NodeDiedError):
+        except GetTimeoutError, InternalError, NodeDiedError:
             raise
         except ZrayError as error:
             self.outcomes[type(error).__name__] += 1
@@ -155,7 +155,7 @@ class Load:
                 self.expect(ref, lambda value, i=i: int(np.max(value)) == x + i)
                 if self.random.random() < 0.05:
                     return
-        except (GetTimeoutError, InternalError, NodeDiedError):
+        except GetTimeoutError, InternalError, NodeDiedError:
             raise
         except ZrayError as error:
             self.outcomes[type(error).__name__] += 1

@@ -153,7 +153,7 @@ class Place:
                     and (process.status() != psutil.STATUS_ZOMBIE)
                 ):
                     found.append(process)
-            except (psutil.NoSuchProcess, IndexError):
+            except psutil.NoSuchProcess, IndexError:
                 continue
         return found
 

@@ -147,7 +147,7 @@ def test_a_cancellation_after_the_deadline_stops_a_polling_method(kind, polled, 
                 polls[polled]()
                 if zray.get_runtime_context().is_canceled():
                     world.mark("late")
-        except (TaskCancelledError, asyncio.CancelledError):
+        except TaskCancelledError, asyncio.CancelledError:
             self.rows.append(zray.get(stock.add.remote("cleaned up")))
             raise
 

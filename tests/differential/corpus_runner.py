@@ -51,7 +51,7 @@ class Program:
         try:
             self._connection.send((function, args))
             reply = self._connection.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             self._process.wait(_EXIT_S)
             raise AssertionError(f"the program has crashed:\n{self.new_output()}") from None
         self.is_ready = True

@@ -87,7 +87,7 @@ def ask_everything() -> list[str]:
             found = ask()
         except (zray.exceptions.NodeDiedError, zray.exceptions.GetTimeoutError) as error:
             wrong.append(f"{name}: {type(error).__name__}: {error}")
-        except (zray.exceptions.ZrayError, IndexError):
+        except zray.exceptions.ZrayError, IndexError:
             continue  # IndexError: there is no actor to kill.
         else:
             if found != answer and name != "get":

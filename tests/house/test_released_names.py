@@ -79,7 +79,7 @@ def _is_ours(cls: type, member: str) -> bool:
 def _parameters(name: str, function: Any) -> Iterator[str]:
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):  # Written in C.
+    except TypeError, ValueError:  # Written in C.
         return
     for each in parameters:
         if each.name != "self" and not each.name.startswith("_"):

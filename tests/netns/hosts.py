@@ -274,7 +274,7 @@ class Host(Machine):
         """Return the id of the node's current incarnation, or "" while it has none."""
         try:
             return str(json.loads(self.path(f"{NODE_DIRECTORY}/node.json").read_text())["node"])
-        except (FileNotFoundError, ValueError):  # The node may be writing the file.
+        except FileNotFoundError, ValueError:  # The node may be writing the file.
             return ""
 
     def direct_links(self) -> dict[str, dict[str, Any]]:

@@ -440,7 +440,7 @@ class BankRun:
         for ref, operation in ((late, "late"), (cancelled, "cancelled")):
             try:
                 _get(ref, name)
-            except (errors.TaskCancelledError, errors.DeadlineExceededError):
+            except errors.TaskCancelledError, errors.DeadlineExceededError:
                 continue
             assert operation in [each.operation for each in zray.get(account.statement.remote())]
         entries = zray.get(account.statement.remote())

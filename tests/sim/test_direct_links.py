@@ -243,7 +243,7 @@ def break_at(cluster, fault, event, was_reached):
         cluster.at_event(event, inject, after_note="begins")
         try:
             zray.get(caller.run.remote(converse, callee, fault == "node loss"))
-        except (errors.ActorDiedError, errors.TaskError):
+        except errors.ActorDiedError, errors.TaskError:
             if fault not in pids:
                 raise
         rows = [each for each in cluster.notes if isinstance(each, int) or each == "never"]

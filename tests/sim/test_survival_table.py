@@ -35,7 +35,7 @@ def add(cluster, node, find):
     with cluster.driver(node):
         try:
             return zray.get(find().add.remote())
-        except (errors.ActorError, errors.ActorNotFoundError):
+        except errors.ActorError, errors.ActorNotFoundError:
             return None
 
 

@@ -25,7 +25,7 @@ def limits_of(seed: int) -> Limits:
     return {name: value for name, value in tiny_choice(seed).items() if name != MEMOIZED}
 
 
-def run_with_limits(limits: Limits, run: Callable[[], T], explain: Callable[[], object]) -> T:
+def run_with_limits[T](limits: Limits, run: Callable[[], T], explain: Callable[[], object]) -> T:
     """Return the result of a run with these limits.
 
     Args:

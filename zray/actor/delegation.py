@@ -20,7 +20,9 @@ from zray.remote_function import RemoteFunction
 T = TypeVar("T")
 
 
-def call_in_cluster(name: str, function: Callable[..., T], *args: Any, lasting: bool = False) -> T:
+def call_in_cluster[T](
+    name: str, function: Callable[..., T], *args: Any, lasting: bool = False
+) -> T:
     """Run `function` as a task, without retries, and raise zray's own errors unwrapped.
 
     With `lasting`, the task runs on a node that is not ephemeral.
@@ -69,6 +71,6 @@ def adopt_refs(refs: list[ObjectRef[Any]], source: NodeId, pending: set[ObjectId
         ref.exception()  # A failed copy raises its error later, when the actor reads it.
 
 
-def _copy(value: T, source: NodeId) -> T:
+def _copy[T](value: T, source: NodeId) -> T:
     adopt_refs(refs_in(value), source, set())
     return value

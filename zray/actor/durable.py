@@ -58,7 +58,7 @@ def with_init_summary(
         return spec
     try:
         summary = constructor_arguments.summarize(signature_of(cls), args, kwargs)
-    except (TypeError, ValueError):  # The class has no signature, or a decorator hides it.
+    except TypeError, ValueError:  # The class has no signature, or a decorator hides it.
         return spec
     return replace(spec, init_summary=summary)
 

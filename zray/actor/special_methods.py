@@ -59,7 +59,7 @@ class _Shadowed:
         return self._function if handle is None else _LocalOrRemote(self._function, handle)
 
 
-def with_special_methods(cls: C) -> C:
+def with_special_methods[C: type](cls: C) -> C:
     """Decorate a handle class whose __getattr__ returns remote methods and caches no SHADOWED."""
     for name in SHADOWED:
         setattr(cls, name, _Shadowed(getattr(cls, name)))

@@ -60,7 +60,7 @@ def _report(path: str) -> dict[str, Any] | None:
         with open(os.path.join(path, "node.json")) as file:
             contents: dict[str, Any] = json.load(file)
             return contents
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

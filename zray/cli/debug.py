@@ -55,5 +55,5 @@ def _relay(connection: socket.socket) -> int:
                 if not output:
                     return 0
                 os.write(1, output)
-    except (KeyboardInterrupt, BrokenPipeError, ConnectionResetError):
+    except KeyboardInterrupt, BrokenPipeError, ConnectionResetError:
         return 0  # The program has continued, or exited with input unread.

@@ -339,7 +339,7 @@ def _replaced_files(directory: str, pid: int) -> Iterator[Finding]:
             changed += re.findall(r" (/.*-packages/.*\.so) \(deleted\)$", maps, re.MULTILINE)
     except KeyError:  # Earlier releases take no snapshot.
         changed = [os.path.dirname(errors.__file__)] if other_release(directory) else []
-    except (errors.NodeStartError, OSError, psutil.Error):
+    except errors.NodeStartError, OSError, psutil.Error:
         return  # The node is starting or ending.
     if changed:
         yield Finding(

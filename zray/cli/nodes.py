@@ -133,7 +133,7 @@ def running_directory_or_none() -> str | None:
     """Return the directory of the default node, or None if it is not running."""
     try:
         return running_directory(None)
-    except (NoNodeError, errors.OptionError):
+    except NoNodeError, errors.OptionError:
         return None
 
 

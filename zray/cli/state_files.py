@@ -154,7 +154,7 @@ def _is_locked(path: str) -> bool:
     with contextlib.suppress(OSError), open(path, "rb") as file:
         try:
             os.lockf(file.fileno(), os.F_TEST, 0)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return True
     return False
 

@@ -26,7 +26,7 @@ def write(stream: TextIO | None, text: str) -> None:
             except UnicodeEncodeError as error:
                 stream.write(text.encode(error.encoding, "backslashreplace").decode(error.encoding))
             stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return  # The pipe is broken, or the stream has just been closed.
 
 

@@ -42,7 +42,7 @@ class LastCheckpoints:
         for route, ref, deadline in requests:
             try:
                 self._await_checkpoint(route, ref, deadline, started_at + HANDOVER_WAIT_S)
-            except (errors.ActorDiedError, errors.NodeDiedError):
+            except errors.ActorDiedError, errors.NodeDiedError:
                 continue  # An actor whose last handle was dropped has written one as it ended.
             except errors.ZrayError as error:
                 reason = "it is busy" if isinstance(error, errors.GetTimeoutError) else error

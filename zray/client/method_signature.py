@@ -36,7 +36,7 @@ def parameters_of(cls: type, name: str) -> str:
         return ANY
     try:
         declared = signature_of(function, follow_wrapped=False).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ANY
     parameters = list(declared)
     if (

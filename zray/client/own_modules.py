@@ -136,7 +136,7 @@ def is_edited(current: Source, started_at: float) -> bool:
             code = compile(current.text, path, "exec", dont_inherit=True)
     except OSError:
         return False
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return True
     is_earlier, cached = name in source_finder.EARLIER_MODULES, cache_from_source(path)
     is_replaced = is_earlier and modified_at(cached) > source_finder.STARTED_AT

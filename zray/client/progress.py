@@ -33,7 +33,7 @@ class Bars:
         try:
             state = json.loads(line.removeprefix(PROGRESS_PREFIX))
             self.update(state)
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             console.write_lines(sys.stderr, [line])
 
     def update(self, state: dict[str, Any]) -> None:

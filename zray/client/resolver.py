@@ -257,7 +257,7 @@ class Resolver:
             try:
                 while waiting:  # A loop variable would keep the last route's actor alive.
                     self._serve(waiting.pop(0))
-            except (errors.ZrayError, OSError):
+            except errors.ZrayError, OSError:
                 if not self._has_ended():
                     raise
             with contextlib.suppress(queue.Empty):

@@ -73,7 +73,9 @@ def set_job_env(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> None:
         runtime.rpc.request(messages.Preload(runtime.job.env_vars))
 
 
-def portable_options(runtime: CoreWorker | None, options: Options) -> Options:
+def portable_options[Options: (TaskOptions, ActorOptions)](
+    runtime: CoreWorker | None, options: Options
+) -> Options:
     """Upload the files that the options name, and return options that any process can use."""
     runtime_env = options.runtime_env
     if runtime is None or not runtime_env or runtime_env.keys() <= {"env_vars", "config"}:

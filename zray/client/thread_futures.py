@@ -140,7 +140,7 @@ class LoopFuture(RefFuture[T]):
             ref.client.waiter.await_keys([ref.key], left_s)
         except errors.GetTimeoutError:
             return 0.0
-        except (errors.LoopWaitError, errors.DeadlockError):
+        except errors.LoopWaitError, errors.DeadlockError:
             raise
         except errors.ZrayError:
             self.settle_once()  # The session is closed, and the future gets that error.

@@ -57,7 +57,7 @@ def changed_class(cls: type, fingerprints: dict[str, bytes]) -> str:
             if name:
                 found = reduce(getattr, qualified.split("."), importlib.import_module(module))
                 found = getattr(found, "__wrapped__", found)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             return f"{module}.{qualified}"
         if fingerprint_of(found) != fingerprint:
             return f"{module}.{qualified}" if name else cls.__name__
@@ -181,7 +181,7 @@ class _Walk:
 def _find_spec(name: str) -> Any:
     try:
         return importlib.util.find_spec(name)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return None  # The import will fail in the same way in every incarnation.
 
 
@@ -208,7 +208,7 @@ def _module_constants(module: ModuleType) -> tuple[set[str], set[str]]:
     get_code = getattr(module.__loader__, "get_code", None)
     try:
         code = get_code and get_code(module.__name__)
-    except (ImportError, OSError, SyntaxError):
+    except ImportError, OSError, SyntaxError:
         code = None  # The file was removed or is being edited.
     literals, assigned = set[str](), set[str]()
     for each in _nested_code(code) if code else ():

@@ -150,7 +150,7 @@ class ServedObjects:
         for served, reported in list(self._missing.items()):
             try:
                 handle = self._create(served)
-            except (errors.NodeDiedError, errors.NotInitializedError):
+            except errors.NodeDiedError, errors.NotInitializedError:
                 raise
             except errors.ZrayError as error:
                 self._missing[served] = str(error)

@@ -381,7 +381,7 @@ class ActorCalls:
             number = runtime.actors.call_packed(
                 hook._route, field, 1, data, keepalive=hook._ref, retries=hook._retries
             )
-        except (errors.NodeDiedError, errors.PendingCallsLimitError):
+        except errors.NodeDiedError, errors.PendingCallsLimitError:
             return False
         except errors.ZrayError as error:
             _log.warning(

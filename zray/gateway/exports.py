@@ -84,7 +84,7 @@ def split_key(target: str) -> tuple[str, str, str | None]:
     return (name, method, key[:-1]) if bracket and key.endswith("]") else (actor, method, None)
 
 
-def excerpt(text: AnyStr) -> AnyStr:
+def excerpt[AnyStr: (bytes, str)](text: AnyStr) -> AnyStr:
     """Return a client's text for an error or a log line, with an ellipsis if it is too long."""
     if len(text) <= _EXCERPT_LEN_MAX:
         return text

@@ -51,7 +51,7 @@ def _parse_key(text: str) -> bytes:
     """Pack a key that is given in JSON. Raise OptionError if it is invalid."""
     try:
         return pack_key(_key_from(json.loads(text)))
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         raise OptionError(
             f'[{excerpt(text)}] is no key: give a JSON string or integer, {{"uuid": "..."}},'
             ' {"hex": "..."} for bytes, or an array of those',

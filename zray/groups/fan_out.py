@@ -141,7 +141,7 @@ def _same(value: Any) -> Any:
     return value
 
 
-def observe(
+def observe[T](
     runtime: CoreWorker,
     key: str,
     read: Callable[[], T],

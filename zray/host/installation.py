@@ -38,7 +38,7 @@ def _read(path: str) -> bytes | None:
     try:
         with open(path, "rb") as file:
             return file.read()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 
@@ -83,7 +83,7 @@ def _open(path: str) -> ZipFile | None:
 
     try:
         return ZipFile(path) if os.path.isfile(path) else None
-    except (OSError, BadZipFile):
+    except OSError, BadZipFile:
         return None
 
 

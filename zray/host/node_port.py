@@ -17,5 +17,5 @@ def load(directory: str) -> int:
     try:
         with open(os.path.join(directory, _FILE)) as file:
             return int(file.read())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

@@ -42,7 +42,7 @@ def load(key_directory: str, matching: Iterable[str] | None = None) -> list[str]
     try:
         with open(os.path.join(key_directory, _NAME)) as file:
             stored = json.load(file)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     known = [each for each in stored if isinstance(each, str)] if isinstance(stored, list) else []
     return known if matching is None or not set(matching).isdisjoint(known) else []

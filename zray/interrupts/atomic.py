@@ -21,7 +21,7 @@ def atomically(*steps: Callable[[], object]) -> None:
     run_all(map(called, steps))
 
 
-def move(source: deque[T], target: deque[T]) -> None:
+def move[T](source: deque[T], target: deque[T]) -> None:
     """Atomically move the first item of one queue to the end of another."""
     target.extend(map(call, (source.popleft,)))
 

@@ -86,7 +86,9 @@ class RepairingLock(OwnedRLock):
         self.release()
 
 
-def interrupt_safe(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], R]:
+def interrupt_safe[S: _Interruptible, **P, R](
+    method: Callable[Concatenate[S, P], R],
+) -> Callable[Concatenate[S, P], R]:
     """Decorate a method so that self.after_interrupt() runs if an exception leaves it."""
 
     @functools.wraps(method)

@@ -17,7 +17,7 @@ _PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 _user_code_callers: set[CodeType] = set()
 
 
-def calls_user_code(function: F) -> F:
+def calls_user_code[F: Callable[..., object]](function: F) -> F:
     """Mark a function that calls user code on purpose, and holds no lock of the client meanwhile.
 
     The function is returned unchanged. A missing mark errs on the safe side: zray then treats the

@@ -243,7 +243,7 @@ def token_of(directory: str) -> str:
     try:
         if read_site(directory) or not (ID_FILE in os.listdir(directory) or is_used(directory)):
             return ""
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return ""
     with _typed_errors(directory), contextlib.suppress(PermissionError):
         check_identity(directory)
@@ -327,7 +327,7 @@ def _try_lock(path: str) -> bool:
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         is_locked = os.path.samestat(os.fstat(descriptor), os.lstat(path))
-    except (BlockingIOError, PermissionError, FileNotFoundError):
+    except BlockingIOError, PermissionError, FileNotFoundError:
         is_locked = False
     if not is_locked:  # Another process has the lock, or has deleted the file since it was opened.
         os.close(descriptor)
@@ -353,7 +353,7 @@ def is_deleted(spec: DurableSpec) -> bool:
     """Return whether an actor's state is known to have been deleted."""
     try:
         return is_visible(spec) and _entry_of(spec).is_deleted
-    except (DamagedFileError, OSError):
+    except DamagedFileError, OSError:
         return False  # The next creation of the actor reports the damage.
 
 

@@ -59,7 +59,7 @@ def boot_id() -> bytes:
     try:
         with open(_BOOT_ID) as file:
             return bytes.fromhex(file.read().strip().replace("-", ""))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b""
 
 

@@ -200,5 +200,5 @@ class JournalStore:
         try:
             with open(self.path(actor) + _CODE_SUFFIX, "rb") as file:
                 return dict(unpackb(file.read()))
-        except (FileNotFoundError, ValueError, TypeError):
+        except FileNotFoundError, ValueError, TypeError:
             return {}

@@ -84,7 +84,7 @@ def _read(path: str) -> list[str]:
                 return []
             stored: dict[str, Any] = json.load(file)
             return [str(stored["directory"]), *map(str, stored.get("earlier", ()))]
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return []
 
 

@@ -212,7 +212,7 @@ def is_node_alive(directory: str) -> bool:
         with open(f"/proc/{pid}/status") as status, open(f"/proc/{pid}/stat") as stat:
             pending = next(line.split()[1] for line in status if line.startswith("SigPnd:"))
             flags = int(stat.read().rpartition(")")[2].split()[6])
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return running_pid(directory) is not None  # It has just exited, or there is no /proc.
     return not (int(pending, 16) & _SIGKILL_BIT or flags & _EXITING)
 

@@ -287,7 +287,7 @@ def check_key(key: bytes, description: str) -> None:
     """Raise SecurityError unless these bytes are a key in Z85."""
     try:
         is_valid = len(key) == PUBLIC_KEY_BYTES and len(z85.decode(key)) == 32
-    except (KeyError, ValueError, struct.error):
+    except KeyError, ValueError, struct.error:
         is_valid = False
     if not is_valid:
         raise SecurityError(f"{description} is not {PUBLIC_KEY_BYTES} characters of Z85")

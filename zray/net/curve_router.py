@@ -388,5 +388,5 @@ def _announced_name(frame: zmq.Frame) -> bytes:
     """Return the name in the handshake's metadata, or b"". Earlier releases add a suffix."""
     try:
         return bytes.fromhex(str(frame.get(PEER_PROPERTY)).partition(".")[0])
-    except (zmq.ZMQError, ValueError):
+    except zmq.ZMQError, ValueError:
         return b""  # A third-party client need not have a name.

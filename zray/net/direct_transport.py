@@ -282,7 +282,7 @@ class DirectTransport:
                     arrived = self._from_node
                 self._reassembly.roll_back()
                 channel.parse(arrived, self._build_message, self._reassembly.commit)
-        except (RemoteProtocolError, struct.error, IndexError):
+        except RemoteProtocolError, struct.error, IndexError:
             self.malformed += 1
             is_open = False
         if not is_open:

@@ -105,7 +105,7 @@ class NodeRouter:
             os.unlink(self.endpoint.removeprefix("ipc://"))
 
 
-def admit_same_user(socket: "zmq.Socket[bytes]") -> None:
+def admit_same_user(socket: zmq.Socket[bytes]) -> None:
     """Restrict an unbound ipc socket to this user and root, by the peer's credentials.
 
     The directory's mode already keeps others out; this still protects if the mode was changed.

@@ -86,7 +86,7 @@ class Resolver:
     def _look_up(self, host: str) -> None:
         try:
             ips = lookup(host)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return  # The last answer stays in use.
         finally:
             self._refresh_at[host] = time.monotonic() + _REFRESH_S

@@ -26,7 +26,7 @@ def is_transient(error: OSError) -> bool:
     return isinstance(error, BlockingIOError | InterruptedError) or is_resource_error(error)
 
 
-def retry_on_resource_error(attempt: Callable[[], T], timeout_s: float = float("inf")) -> T:
+def retry_on_resource_error[T](attempt: Callable[[], T], timeout_s: float = float("inf")) -> T:
     """Call ``attempt`` until it no longer fails with a resource error, and return its result.
 
     Args:

@@ -92,7 +92,7 @@ def _is_overloaded() -> bool:
             *_averages, threads, _last_pid = file.read(128).split()
         running, _total = threads.split(b"/")
         return int(running) > _CPUS
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -269,7 +269,7 @@ class ConnectionTracker:
                 name = connection.getsockname()
                 if (name == self.path) if isinstance(name, str) else (name[1] == self.port):
                     connection.shutdown(sockets.SHUT_RDWR)
-            except (OSError, IndexError, TypeError):
+            except OSError, IndexError, TypeError:
                 return  # It is disconnected, or is not a network socket.
 
     def disconnect_unidentified(self, reason: str) -> None:
@@ -334,7 +334,7 @@ def _peer_address(descriptor: int) -> str:
         return ""
     try:
         return str(connection.getpeername()[0])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return ""
     finally:
         connection.detach()
@@ -358,7 +358,7 @@ def _traffic(descriptor: int) -> tuple[int, int]:
         info = connection.getsockopt(sockets.IPPROTO_TCP, sockets.TCP_INFO, 192)
         acknowledged, received = _TRAFFIC.unpack_from(info, _TRAFFIC_AT)
         return int(acknowledged), int(received)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0, 0
     finally:
         connection.detach()

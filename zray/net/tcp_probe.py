@@ -70,7 +70,7 @@ def _is_refused(ip: str, port: int) -> bool:
             # A ZMTP listener sends its greeting first. A dying process closes the connection
             # instead, and so does a proxy in front of a closed port.
             return not probe.recv(1)
-    except (ConnectionRefusedError, ConnectionResetError):
+    except ConnectionRefusedError, ConnectionResetError:
         return True
     except OSError:
         return False  # The host is unreachable or did not reply in time.

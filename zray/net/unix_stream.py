@@ -125,7 +125,7 @@ class Channel:
             send = partial(socket.send_fds, self.socket, [data], list(descriptors))
             try:
                 data = data[retry_on_resource_error(send) :]
-            except (BrokenPipeError, ConnectionResetError):
+            except BrokenPipeError, ConnectionResetError:
                 self.is_broken = True
                 return
         if data:
@@ -364,7 +364,7 @@ class Listener:
         while True:
             try:
                 sock, _address = self.socket.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return None
             except OSError as error:
                 if not is_resource_error(error):
@@ -394,7 +394,7 @@ class Listener:
                 accept = self.socket._accept  # type: ignore[attr-defined]
                 numbers = map(_first, map(call, (accept,)))
                 self.accepted.extend(map(_stream_of, numbers))
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return False
             if not same_user(self.accepted[0]):
                 self.accepted.popleft().close()

@@ -450,7 +450,7 @@ class _Options:
 _Record = TypeVar("_Record", bound=type[_Options])
 
 
-def _loads_older_pickles(cls: _Record) -> _Record:
+def _loads_older_pickles[Record: type[_Options]](cls: _Record) -> _Record:
     """Give a record a __setstate__ that fills in the defaults of fields added since a release.
 
     The class body cannot define the method: on Python 3.11.2, dataclass(frozen=True, slots=True)

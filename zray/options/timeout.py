@@ -71,7 +71,7 @@ def _to_float(timeout: Any, name: str) -> float:
             return float(timeout)  # type: ignore[arg-type]
         except OverflowError:
             return FOREVER_S if timeout > 0 else -1.0  # type: ignore[operator]
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             pass  # Other complex types and signalling NaNs are rejected below.
     advice = f": give {name}.total_seconds()" if hasattr(timeout, "total_seconds") else ""
     raise TypeError(f"{name}={timeout!r}: it must be a number of seconds, or None{advice}")

@@ -28,7 +28,7 @@ class Address(NamedTuple):
     kind: Literal["durable", "revivable", "inferred", "holder"]
 
     @classmethod
-    def first(cls, namespace: str, name: str, actor: ActorId) -> "Address":
+    def first(cls, namespace: str, name: str, actor: ActorId) -> Address:
         return cls(namespace, name, actor.hex(), REVIVABLE)
 
     @property

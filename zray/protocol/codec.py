@@ -11,7 +11,7 @@ in ``since``, and is sent only once the cluster version has reached that.
 
 import re
 from collections.abc import Callable, Iterable
-from typing import Any, ClassVar, Generic, TypeVar, Union
+from typing import Any, ClassVar, TypeVar, Union
 
 import msgspec
 from msgspec import Struct
@@ -57,7 +57,7 @@ def name_of(message_type: type[Message]) -> str:
     return re.sub("(?<=[a-z])(?=[A-Z])", "_", message_type.__name__).upper()
 
 
-def kinds_of(base: type[M_co]) -> list[type[M_co]]:
+def kinds_of[M_co: Message](base: type[M_co]) -> list[type[M_co]]:
     """Return the messages that derive from a base class."""
     own = [base] if type(base.__struct_config__.tag) is int else []
     return own + [kind for each in base.__subclasses__() for kind in kinds_of(each)]
@@ -108,7 +108,7 @@ class _Head(Row):
     kind: int
 
 
-class Decoder(Generic[M_co]):
+class Decoder[M_co: Message]:
     """Decodes the messages that one receiver accepts."""
 
     def __init__(self, accepted: Iterable[type[M_co]]) -> None:

@@ -116,7 +116,7 @@ class DetachedJob(NamedTuple):
         return job
 
 
-def _unpack(record: Callable[..., _Record], packed: bytes, latest: int) -> _Record:
+def _unpack[Record](record: Callable[..., _Record], packed: bytes, latest: int) -> _Record:
     try:
         version, *fields = unpackb(packed, unicode_errors="surrogateescape")
         if not 1 <= version <= latest:

@@ -44,7 +44,7 @@ def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals["__spec__"].name)
 
 
-def _declare(value: _Number, *, tiny: _Number | None = None) -> _Number:
+def _declare[Number: (int, float)](value: _Number, *, tiny: _Number | None = None) -> _Number:
     """Return ``value``, unless a test has replaced the constant that is being assigned.
 
     Args:

@@ -77,9 +77,9 @@ class AddRefHead(Row):
     certain: bool
 
 
-def head_of(header: bytes, head: type[H]) -> H | None:
+def head_of[H: Row](header: bytes, head: type[H]) -> H | None:
     """Return the leading fields of a message, or None if even those are malformed."""
     try:
         return msgspec.msgpack.decode(header, type=head)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None

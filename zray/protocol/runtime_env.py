@@ -153,7 +153,7 @@ def preload_of(variables: Mapping[str, str]) -> list[str]:
     """Return the modules to preload. Malformed input from a client gives an empty list."""
     try:
         modules = parts_of(variables).get(PRELOAD)
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return []
     is_valid = type(modules) is list and all(type(each) is str for each in modules)
     return modules if modules and is_valid else []
@@ -169,7 +169,7 @@ def setup_timeout_s(variables: Mapping[str, str]) -> float:
         if not any(part in parts for part in (*INSTALLERS, PY_EXECUTABLE)):
             return 0.0
         limit_s = float(parts.get("config", {}).get("setup_timeout_seconds", ENVIRONMENT_SETUP_S))
-    except (ValueError, TypeError, AttributeError, RecursionError):
+    except ValueError, TypeError, AttributeError, RecursionError:
         return 0.0
     return limit_s if limit_s > 0 else float("inf")
 

@@ -70,7 +70,7 @@ def truncated(
     return "…" + text[len(text) - length_max + 1 :] if keeps_end else text[: length_max - 1] + "…"
 
 
-def first_items(items: Sequence[T], count_max: int, on_cut: Callable[[], None]) -> list[T]:
+def first_items[T](items: Sequence[T], count_max: int, on_cut: Callable[[], None]) -> list[T]:
     """Return at most ``count_max`` items of a list that is shown to a user."""
     if len(items) > count_max:
         on_cut()

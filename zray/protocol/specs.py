@@ -154,7 +154,7 @@ class UpgradeSpec(NamedTuple):
     drain_timeout_s: float = UPGRADE_DRAIN_S
     """How long the upgrade waits for one of the running calls to finish."""
 
-    def with_concurrency(self, old: "ActorSpec") -> "ActorSpec":
+    def with_concurrency(self, old: ActorSpec) -> ActorSpec:
         """Return the spec with the executor that this class needs. A journal keeps it serial."""
         if self.is_async in (None, old.is_async) or old.is_journaled:
             return old
@@ -163,7 +163,7 @@ class UpgradeSpec(NamedTuple):
             limit = default_concurrency(not old.is_async)
         return replace(old, is_async=not old.is_async, max_concurrency=limit)
 
-    def applied_to(self, old: "ActorSpec") -> "ActorSpec":
+    def applied_to(self, old: ActorSpec) -> ActorSpec:
         """Return the spec of an actor that runs this class."""
         new = replace(self.with_concurrency(old), class_name=self.class_name, methods=self.methods)
         return replace(new, script_modules=self.script_modules or old.script_modules)
@@ -190,10 +190,10 @@ class CodeChange(NamedTuple):
     handover: bytes = b""
     """The checkpoint of an actor without a journal, while the upgrade is pending."""
 
-    def finished(self, failure: str) -> "CodeChange":
+    def finished(self, failure: str) -> CodeChange:
         return self._replace(failure=failure, is_pending=False, handover=b"")
 
-    def interrupted(self) -> "CodeChange":
+    def interrupted(self) -> CodeChange:
         """Return the change after a crash. The new code may be its cause, so an upgrade fails."""
         if not self.is_pending or self.stage == ROLLBACK:
             return self

@@ -39,7 +39,7 @@ class Release(NamedTuple):
             return f"{name} (protocol {self.newest})"
         return f"{name} (protocols {self.oldest} to {self.newest})"
 
-    def overlaps(self, other: "Release") -> bool:
+    def overlaps(self, other: Release) -> bool:
         return self.oldest <= other.newest and other.oldest <= self.newest
 
     def refusal(self, cluster_version: int) -> str:

@@ -325,7 +325,7 @@ def _encode_by_value(value: Any) -> Encoded:
     try:
         inband = dump_with_cloudpickle(value, output.take_buffer)
         return assemble(inband, output.buffers, tuple(refs))
-    except (NotInitializedError, NodeDiedError):
+    except NotInitializedError, NodeDiedError:
         raise  # The value holds a reference from a session that has ended.
     except Exception as error:
         if succeeds_on_retry(partial(dump_by_value, value, Output().take_buffer)):

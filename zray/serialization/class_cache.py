@@ -177,7 +177,7 @@ def _definition_of(cls: type[Any]) -> Definition:
         raise NotCacheableError
     try:
         definition = _define(cls)
-    except (NotCacheableError, SerializationError, RecursionError):
+    except NotCacheableError, SerializationError, RecursionError:
         _uncacheable.add(cls)
         raise NotCacheableError from None
     if not definition.is_current():  # Another thread has changed the class meanwhile.

@@ -150,7 +150,7 @@ def _dump_built_in(state: Any, memo: Memo | None = None, *, is_item: bool = Fals
     pickler.takes_collections = not is_item
     try:
         pickler.dump(state)
-    except (_NotBuiltInError, RecursionError):
+    except _NotBuiltInError, RecursionError:
         return None
     parts = pickler.parts
     if is_item:
@@ -226,7 +226,7 @@ class StateCodec:
             encoded = self.dumps(attribute, instance)
             if hasattr(kind, "__getattr__") and not hasattr(kind, "__setstate__"):
                 self._load(b"".join(encoded.parts))  # A proxy recurses while it is unpickled.
-        except (SerializationError, RecursionError):
+        except SerializationError, RecursionError:
             return False
         return True
 

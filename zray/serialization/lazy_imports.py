@@ -29,7 +29,7 @@ def _deferring_failure(name: str) -> Generator[None]:
     """Leave an import's error to the code that uses the import, which may never run."""
     try:
         yield
-    except (Exception, SystemExit):
+    except Exception, SystemExit:
         logging.getLogger("zray").debug("zray: the import of %s stays lazy", name, exc_info=True)
 
 

@@ -68,7 +68,7 @@ class Source:
         try:
             with warnings.catch_warnings(action="ignore"):
                 tree = ascii(ast.dump(ast.parse(self.text))).encode()
-        except (SyntaxError, ValueError, RecursionError):
+        except SyntaxError, ValueError, RecursionError:
             tree = self.text
         return hashlib.blake2b(tree, digest_size=16).digest()
 

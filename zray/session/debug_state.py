@@ -130,7 +130,7 @@ def _label(route: ActorRoute | None, method: MethodField) -> str:
     return name if route is None or not route.class_name else f"{route.class_name}.{name}"
 
 
-def counted_rows(
+def counted_rows[T](
     items: Iterable[T],
     listed: int,
     row_of: Callable[[T], Row],

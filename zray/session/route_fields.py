@@ -24,7 +24,7 @@ class RouteFields(NamedTuple):
     """The Address of a named actor with a journal, NO_ADDRESS, or None if it is unknown."""
 
     @classmethod
-    def of(cls, spec: HandleSpec, name: tuple[str, str] | None) -> "RouteFields":
+    def of(cls, spec: HandleSpec, name: tuple[str, str] | None) -> RouteFields:
         is_served = spec.isolation == "service"
         return cls(
             *(spec.data_only, spec.is_journaled, spec.has_order, spec.durable),

@@ -312,17 +312,17 @@ class ActorRoute:
         has_unread_end = self.last_dead_incarnation > self.incarnation
         return self.state == UNBOUND or has_unread_end or not self.was_alive
 
-    def current(self) -> "ActorRoute":
+    def current(self) -> ActorRoute:
         """Return the route that has replaced one with an inferred address, or else this one."""
         successor = self.successor
         return self if successor is None or successor.is_holder else successor.current()
 
-    def next_hop(self) -> "ActorRoute | None":
+    def next_hop(self) -> ActorRoute | None:
         if self.successor is not None and self.successor.state == DEAD and self.is_holder:
             self.successor = None  # The name must be looked up again.
         return self.successor
 
-    def destination(self) -> "ActorRoute":
+    def destination(self) -> ActorRoute:
         """Return the route for a new call, which must not overtake the calls that wait here."""
         successor = self.next_hop()
         if successor is None or self.wait_queues:

@@ -259,7 +259,7 @@ class Segment:
                     after = end  # The hole extends to the end of the file.
                 holes.append((at, after - at))
                 at = after
-        except (AttributeError, OSError):
+        except AttributeError, OSError:
             return [(offset, nbytes)]  # Holes are not supported, and a second commit is cheap.
         return holes
 

@@ -48,7 +48,7 @@ def _decorator(args: tuple[Any, ...], note: str) -> Any:
     return mark(args[0]) if args else mark
 
 
-def _append_note(target: T, note: str) -> T:
+def _append_note[T](target: T, note: str) -> T:
     if note:
         target.__doc__ = f"{inspect.cleandoc(target.__doc__ or '')}\n\n{note}".strip()
     return target

@@ -46,7 +46,7 @@ class NodeAffinitySchedulingStrategy:
         text = node_id.hex() if isinstance(node_id, bytes) else node_id
         try:
             is_id = len(bytes.fromhex(text)) * 2 == _NODE_ID_HEX
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             is_id = False
         if not is_id:
             raise OptionError(

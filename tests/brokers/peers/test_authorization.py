@@ -122,7 +122,7 @@ def test_malformed_fields_raise_only_the_expected_errors(fields: list[Any]) -> N
         for role in Role:
             try:
                 look(role, row, fields)
-            except (RoleError, BreachError):
+            except RoleError, BreachError:
                 continue
 
 

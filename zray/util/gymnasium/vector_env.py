@@ -268,7 +268,7 @@ def _concatenate(space: Any, parts: Sequence[Any]) -> Any:
     return tuple(value for part in parts for value in part)
 
 
-def _with_async_order(init: _Init) -> _Init:
+def _with_async_order[Init: Callable[..., None]](init: _Init) -> _Init:
     """Accept the positional arguments of AsyncVectorEnv too. They begin with a bool."""
 
     @wraps(init)
@@ -279,7 +279,7 @@ def _with_async_order(init: _Init) -> _Init:
         else:
             init(self, env_fns, *args, **kwargs)
 
-    return cast(_Init, initialize)
+    return cast(Init, initialize)
 
 
 class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
