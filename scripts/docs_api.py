@@ -1,7 +1,5 @@
 """Generates the API reference from the docstrings of the public names in PARTS."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import inspect
@@ -223,7 +221,7 @@ def _signature(value: Any) -> str:
         return ""
     try:
         parameters = [*inspect.signature(value).parameters.values()]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""
     if parameters and parameters[0].name == "self":
         parameters = parameters[1:]

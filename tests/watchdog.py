@@ -5,8 +5,6 @@ before that, the watchdog reports what each child process is doing. Well after i
 a run whose main thread is stuck in C code, where no signal handler can run.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import signal
@@ -44,7 +42,7 @@ def describe_children(out: TextIO) -> None:
             if asked:
                 # zray's processes dump their stacks to stderr with faulthandler.
                 os.kill(child.pid, signal.SIGUSR1)
-        except (psutil.NoSuchProcess, ProcessLookupError, PermissionError):
+        except psutil.NoSuchProcess, ProcessLookupError, PermissionError:
             continue
         out.write(f"  child {line}; waits in {where or '0'}; stacks asked for: {asked}\n")
     out.flush()

@@ -4,8 +4,6 @@ Each execute() runs every node once and creates new actors. Graphs are never com
 submits the same ``.remote()`` calls that the program could have made itself.
 """
 
-from __future__ import annotations
-
 import operator
 import warnings
 from abc import ABC, abstractmethod
@@ -213,7 +211,7 @@ class _InputPart(DAGNode):
         arguments = args if isinstance(self._key, int) else kwargs
         try:
             return arguments[self._key]
-        except (IndexError, KeyError):
+        except IndexError, KeyError:
             raise TypeError(f"execute() was not given the argument {self._key!r}") from None
 
 

@@ -16,12 +16,10 @@ interleave until the last of those waits ends. The option `interleave` is True t
 open, and False to block in every plain wait.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from enum import Enum, auto
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from zray.protocol import knobs
 
@@ -39,7 +37,7 @@ class Mode(Enum):
     OPEN = auto()
 
 
-class Interleaving(Generic[T]):
+class Interleaving[T]:
     """The plain waits of one shard's turns."""
 
     def __init__(self, option: bool | None, *, has_readers: bool = False) -> None:

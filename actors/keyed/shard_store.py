@@ -5,8 +5,6 @@ checkpoints commit together. They move to the database from time to time, after 
 same rows is on the disk. A checkpoint of cluster version 5 has all recent rows instead.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator, Mapping
 from threading import RLock, get_ident
@@ -186,7 +184,7 @@ class ShardStore(StateStore):
     def label(self, key: bytes) -> str:
         try:
             shown = unpack_key(key)
-        except (ValueError, TypeError):  # A gateway may send any bytes, and only that call fails.
+        except ValueError, TypeError:  # A gateway may send any bytes, and only that call fails.
             shown = key
         return f"{self.instance_class.__name__}({shown!r})"
 

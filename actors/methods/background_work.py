@@ -4,8 +4,6 @@ An upgrade cannot move them to the fresh process. It stops them, and the new cla
 again: in __zray_start__, or in __init__ if that has started them before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading
@@ -224,7 +222,7 @@ def describe(work: Work) -> str:
 @calls_user_code
 def run_in_steps(
     function: Callable[[], Any], step: Callable[[], AbstractContextManager[None]]
-) -> Generator[Any, Any, None]:
+) -> Generator[Any, Any]:
     """Call a function and await its result, with a context around the code between two awaits."""
     with step():
         result = function()

@@ -8,10 +8,8 @@ control channel, from the caller and from the node. If several threads serve act
 a lock around lookup() and register().
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from zray.protocol import knobs
 from zray.protocol.rows import ActorStart
@@ -34,7 +32,7 @@ class LiveActor(Protocol):
 A = TypeVar("A", bound=LiveActor)
 
 
-class Incarnations(Generic[A]):
+class Incarnations[A: LiveActor]:
     """The current, future and dead incarnations of one worker's actors."""
 
     def __init__(self) -> None:

@@ -25,8 +25,6 @@ A call passes three stages::
 The mailbox has no thread, loop, lock or clock. Its I/O layer is dispatcher.py.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from enum import Enum, auto
@@ -170,7 +168,7 @@ class Callers:
             knobs.reached("_EARLY_CANCELS_MAX")
             try:
                 oldest, arrived_at = next(iter(cancels.items()))
-            except (RuntimeError, StopIteration, KeyError):
+            except RuntimeError, StopIteration, KeyError:
                 return  # A mailbox has removed an entry in another thread.
             if now - arrived_at < _IN_TRANSIT_S:
                 return

@@ -7,8 +7,6 @@ SIGTERM when its worker dies, and SIGKILL after a grace period. Only unreaped ch
 groups are signalled, so a reused pid is never hit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -180,7 +178,7 @@ def _is_child(pid: str) -> bool:
             _pid_and_name, _bracket, fields = stat.read().rpartition(b")")
             _state, parent_pid, *_rest = fields.split()
             return int(parent_pid) == os.getpid()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -12,8 +12,6 @@ code_selection.py decides whether the stored code must run first, and migrator.p
 of an earlier format.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Generator
@@ -205,7 +203,7 @@ class Restorer:
             yield
         except foreign_code.ForeignCodeError as error:
             raise self._error(f"can't be recovered: {error}", str(error)) from None
-        except (errors.ReplayError, errors.DurabilityError, errors.RuntimeEnvSetupError):
+        except errors.ReplayError, errors.DurabilityError, errors.RuntimeEnvSetupError:
             raise
         except Exception as error:
             is_stored = instance.code_changes.current.stage == REPLAY

@@ -5,8 +5,6 @@ inside an event loop or a lock. But a blocked process uses no CPU, so a thread s
 for as long as any result is awaited. A wait shorter than FIRST_SAMPLE_S only sets a flag.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable
@@ -30,7 +28,7 @@ def demand_s() -> float:
         with open("/proc/self/schedstat", "rb", buffering=0) as file:
             _running_ns, runnable_ns, *_rest = file.read().split()
             return used_s + int(runnable_ns) / 1e9
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return used_s  # On a busy machine, the process may then appear to be blocked.
 
 

@@ -6,8 +6,6 @@ committed first, together with a row that records the remaining work, so that th
 resume it.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 from msgspec import Struct
@@ -50,7 +48,9 @@ _SCAN_STEP = knobs.tunes(50)
 RecordT = TypeVar("RecordT", bound=Record)
 
 
-def record_of(state: State, table: str, key: bytes, record_class: type[RecordT]) -> RecordT | None:
+def record_of[RecordT: Record](
+    state: State, table: str, key: bytes, record_class: type[RecordT]
+) -> RecordT | None:
     """Return the stored record of a node, job or actor, or None."""
     entry = state.get(table, key)
     return None if entry is None else record_class.unpack(entry.value)

@@ -4,8 +4,6 @@ A node keeps the calls of its own processes. The node of a remote driver ends wi
 it passes the calls on to the node that runs their actor, which first copies their arguments.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
@@ -257,7 +255,7 @@ class Handovers:
             count = int(json.loads(path.read_bytes())["calls"])
         except FileNotFoundError:
             return
-        except (OSError, ValueError, KeyError, TypeError):  # A power loss may leave it empty.
+        except OSError, ValueError, KeyError, TypeError:  # A power loss may leave it empty.
             count = 0
         text = (
             f"up to {count or 'an unknown number of'} calls of exited programs may not have run:"

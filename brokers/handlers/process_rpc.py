@@ -3,8 +3,6 @@
 A handler takes the node, the calling process and its RPC.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -51,7 +49,7 @@ RPC_HANDLERS: dict[type[Message], Handler[Any]] = {
 }
 
 
-def _handles(kind: type[R]) -> Callable[[Handler[R]], Handler[R]]:
+def _handles[R: messages.Rpc](kind: type[R]) -> Callable[[Handler[R]], Handler[R]]:
     return partial(RPC_HANDLERS.setdefault, kind)
 
 

@@ -4,8 +4,6 @@ It sends and receives worker requests and their replies, forwards the reports of
 their requesters, and produces this node's load reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -502,7 +500,7 @@ class SpillbackHandlers:
         return True
 
 
-def _decode_forwarded(decoder: Decoder[M], packed: bytes) -> M:
+def _decode_forwarded[M: Message](decoder: Decoder[M], packed: bytes) -> M:
     """Decode a message for or from a worker that another node has forwarded."""
     try:
         return decoder.decode(packed)

@@ -13,8 +13,6 @@ The oldest objects are spilled in the background, at a sixteenth of the rate of 
 so that unused objects do not occupy memory forever. A get restores them.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable
@@ -185,7 +183,7 @@ class Store:
                 if extent.fresh:
                     self.segment.commit(extent.offset, extent.nbytes)
                 is_written = self.segment.fill(extent.offset, nbytes, value)
-        except (ObjectStoreFullError, OutOfDiskError):  # The host has no space left.
+        except ObjectStoreFullError, OutOfDiskError:  # The host has no space left.
             is_written = False
         if is_written:
             self.registered(extent.offset)

@@ -5,8 +5,6 @@ derives from a value that all nodes have had since the cluster was created and t
 know. A PYTHONHASHSEED in the node's own environment takes precedence.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 from zlib import crc32
@@ -39,7 +37,7 @@ def _source(directory: str, cluster: dict[str, Any]) -> str:
     try:
         plain, _seen = key_files.read(keys)
         return str(plain["roster"]["cluster"])
-    except (SecurityError, LookupError, TypeError):
+    except SecurityError, LookupError, TypeError:
         return ""  # The node needs these keys too, so it will exit and report the error.
 
 

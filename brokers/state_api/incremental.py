@@ -4,8 +4,6 @@ A computation is a generator that yields at least every half millisecond and ret
 delays one iteration of the loop by at most SLICE_S plus one step.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator
@@ -58,7 +56,7 @@ class TimeSlicer:
         self._is_scheduling = False
 
 
-def in_steps(rows: Iterable[T], *, times: int = 1) -> Iterator[list[T]]:
+def in_steps[T](rows: Iterable[T], *, times: int = 1) -> Iterator[list[T]]:
     """Yield the rows of each step, so that the caller can pause between them.
 
     Args:

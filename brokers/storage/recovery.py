@@ -4,8 +4,6 @@ The damaged directory is only renamed, never changed or deleted. The salvage run
 because reading a damaged LMDB file can crash the reader.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import subprocess
@@ -24,7 +22,7 @@ _T = TypeVar("_T")
 _SALVAGE_S = 60.0
 
 
-def open_with_recovery(path: Path, open_store: Callable[[], _T], *, salvage: bool = True) -> _T:
+def open_with_recovery[T](path: Path, open_store: Callable[[], _T], *, salvage: bool = True) -> _T:
     """Return `open_store()`. If it finds damage, recover the directory and call it again.
 
     Args:

@@ -6,8 +6,6 @@ dropped and counted. Batches from workers are stored as they arrive, and only qu
 This module reads no clock: times are arguments, in seconds.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import threading
@@ -334,7 +332,7 @@ class EventRing:
         """Parse a batch. A malformed one yields no events and is counted once."""
         try:
             records = msgpack.unpackb(packed, strict_map_key=False)
-        except (ValueError, msgpack.UnpackException):
+        except ValueError, msgpack.UnpackException:
             records = None
         if isinstance(records, list) and all(map(_is_event, records)):
             return records

@@ -1,7 +1,5 @@
 """Runs persistent nodes and drivers as subprocesses, for tests."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -155,7 +153,7 @@ class Place:
                     and (process.status() != psutil.STATUS_ZOMBIE)
                 ):
                     found.append(process)
-            except (psutil.NoSuchProcess, IndexError):
+            except psutil.NoSuchProcess, IndexError:
                 continue
         return found
 

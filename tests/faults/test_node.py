@@ -4,8 +4,6 @@ Each request must return its value or a typed error, and the node must survive. 
 everything must work, including the functions that were first used during the fault.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import time
@@ -89,7 +87,7 @@ def ask_everything() -> list[str]:
             found = ask()
         except (zray.exceptions.NodeDiedError, zray.exceptions.GetTimeoutError) as error:
             wrong.append(f"{name}: {type(error).__name__}: {error}")
-        except (zray.exceptions.ZrayError, IndexError):
+        except zray.exceptions.ZrayError, IndexError:
             continue  # IndexError: there is no actor to kill.
         else:
             if found != answer and name != "get":

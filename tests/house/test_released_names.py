@@ -4,8 +4,6 @@ released_names.txt has one on each line. After a release, add that release's nam
 `python -m tests.house.test_released_names` prints them. Other tests check what the names do.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 from collections.abc import Iterator
@@ -81,7 +79,7 @@ def _is_ours(cls: type, member: str) -> bool:
 def _parameters(name: str, function: Any) -> Iterator[str]:
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):  # Written in C.
+    except TypeError, ValueError:  # Written in C.
         return
     for each in parameters:
         if each.name != "self" and not each.name.startswith("_"):

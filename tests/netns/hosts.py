@@ -10,8 +10,6 @@ A host sees the system's files, the clone and the interpreter. Its home survives
 temporary folders do not. The test reaches a host's files through ``Host.path``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -276,7 +274,7 @@ class Host(Machine):
         """Return the id of the node's current incarnation, or "" while it has none."""
         try:
             return str(json.loads(self.path(f"{NODE_DIRECTORY}/node.json").read_text())["node"])
-        except (FileNotFoundError, ValueError):  # The node may be writing the file.
+        except FileNotFoundError, ValueError:  # The node may be writing the file.
             return ""
 
     def direct_links(self) -> dict[str, dict[str, Any]]:

@@ -7,8 +7,6 @@ the final statements. A run draws its orders, steps and faults from the selected
 The program uses only zray's public API, so it does not depend on how shards are built.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random
@@ -442,7 +440,7 @@ class BankRun:
         for ref, operation in ((late, "late"), (cancelled, "cancelled")):
             try:
                 _get(ref, name)
-            except (errors.TaskCancelledError, errors.DeadlineExceededError):
+            except errors.TaskCancelledError, errors.DeadlineExceededError:
                 continue
             assert operation in [each.operation for each in zray.get(account.statement.remote())]
         entries = zray.get(account.statement.remote())

@@ -3,8 +3,6 @@
 The seed alone selects the limits. After a failure, the report names those that it needs.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import TypeVar
@@ -27,7 +25,7 @@ def limits_of(seed: int) -> Limits:
     return {name: value for name, value in tiny_choice(seed).items() if name != MEMOIZED}
 
 
-def run_with_limits(limits: Limits, run: Callable[[], T], explain: Callable[[], object]) -> T:
+def run_with_limits[T](limits: Limits, run: Callable[[], T], explain: Callable[[], object]) -> T:
     """Return the result of a run with these limits.
 
     Args:

@@ -6,8 +6,6 @@ reaches __getattr__. For those names, ``handle.__repr__()`` stays local and
 ``handle.__repr__.remote()`` calls the actor.
 """
 
-from __future__ import annotations
-
 import inspect
 from functools import partial
 from typing import Any, TypeVar
@@ -61,7 +59,7 @@ class _Shadowed:
         return self._function if handle is None else _LocalOrRemote(self._function, handle)
 
 
-def with_special_methods(cls: C) -> C:
+def with_special_methods[C: type](cls: C) -> C:
     """Decorate a handle class whose __getattr__ returns remote methods and caches no SHADOWED."""
     for name in SHADOWED:
         setattr(cls, name, _Shadowed(getattr(cls, name)))

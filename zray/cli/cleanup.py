@@ -4,8 +4,6 @@ The files of running nodes and of other users, and the tables of persistent node
 removed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -62,7 +60,7 @@ def _report(path: str) -> dict[str, Any] | None:
         with open(os.path.join(path, "node.json")) as file:
             contents: dict[str, Any] = json.load(file)
             return contents
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

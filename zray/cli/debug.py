@@ -3,8 +3,6 @@
 The debugger itself runs in the worker (actors/telemetry/debugger.py).
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket
@@ -57,5 +55,5 @@ def _relay(connection: socket.socket) -> int:
                 if not output:
                     return 0
                 os.write(1, output)
-    except (KeyboardInterrupt, BrokenPipeError, ConnectionResetError):
+    except KeyboardInterrupt, BrokenPipeError, ConnectionResetError:
         return 0  # The program has continued, or exited with input unread.

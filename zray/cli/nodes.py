@@ -1,7 +1,5 @@
 """`zray-node start`, `stop` and `run`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -135,7 +133,7 @@ def running_directory_or_none() -> str | None:
     """Return the directory of the default node, or None if it is not running."""
     try:
         return running_directory(None)
-    except (NoNodeError, errors.OptionError):
+    except NoNodeError, errors.OptionError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Reads a durable directory, or a node's, for `zray-node state`. It never writes or unpickles."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -156,7 +154,7 @@ def _is_locked(path: str) -> bool:
     with contextlib.suppress(OSError), open(path, "rb") as file:
         try:
             os.lockf(file.fileno(), os.F_TEST, 0)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return True
     return False
 

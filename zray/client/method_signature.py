@@ -4,8 +4,6 @@ An actor handle carries one string per method, such as "/a b= *args -c **rest". 
 positional-only parameter, "-" a keyword-only one and "=" a default. Types are not checked.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
@@ -38,7 +36,7 @@ def parameters_of(cls: type, name: str) -> str:
         return ANY
     try:
         declared = signature_of(function, follow_wrapped=False).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ANY
     parameters = list(declared)
     if (

@@ -1,7 +1,5 @@
 """Inspects the modules that a driver has imported: which are the user's, and what code they run."""
 
-from __future__ import annotations
-
 import contextlib
 import marshal
 import os
@@ -139,7 +137,7 @@ def is_edited(current: Source, started_at: float) -> bool:
             code = compile(current.text, path, "exec", dont_inherit=True)
     except OSError:
         return False
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return True
     is_earlier, cached = name in source_finder.EARLIER_MODULES, cache_from_source(path)
     is_replaced = is_earlier and modified_at(cached) > source_finder.STARTED_AT

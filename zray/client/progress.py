@@ -5,8 +5,6 @@ of those lines itself. On a terminal, all running bars share one line. Otherwise
 only when it closes.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading
@@ -35,7 +33,7 @@ class Bars:
         try:
             state = json.loads(line.removeprefix(PROGRESS_PREFIX))
             self.update(state)
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             console.write_lines(sys.stderr, [line])
 
     def update(self, state: dict[str, Any]) -> None:

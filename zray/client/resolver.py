@@ -4,8 +4,6 @@ The decisions are in zray/session/actor_submitter.py. The lookups for waiting ca
 because those calls may have been made on an event loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import queue
@@ -259,7 +257,7 @@ class Resolver:
             try:
                 while waiting:  # A loop variable would keep the last route's actor alive.
                     self._serve(waiting.pop(0))
-            except (errors.ZrayError, OSError):
+            except errors.ZrayError, OSError:
                 if not self._has_ended():
                     raise
             with contextlib.suppress(queue.Empty):

@@ -5,8 +5,6 @@ session and does that itself. Futures never delay the program's exit: a future t
 then gets an error, and its callbacks do not run.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import queue
@@ -142,7 +140,7 @@ class LoopFuture(RefFuture[T]):
             ref.client.waiter.await_keys([ref.key], left_s)
         except errors.GetTimeoutError:
             return 0.0
-        except (errors.LoopWaitError, errors.DeadlockError):
+        except errors.LoopWaitError, errors.DeadlockError:
             raise
         except errors.ZrayError:
             self.settle_once()  # The session is closed, and the future gets that error.

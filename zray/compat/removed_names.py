@@ -1,7 +1,5 @@
 """Loads the pickles of older Pythons that name a class which the standard library has removed."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from typing import Any

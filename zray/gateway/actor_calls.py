@@ -5,8 +5,6 @@ while the GCS is unavailable. A method handle belongs to the session in which it
 counts as dead once that session is lost.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
@@ -383,7 +381,7 @@ class ActorCalls:
             number = runtime.actors.call_packed(
                 hook._route, field, 1, data, keepalive=hook._ref, retries=hook._retries
             )
-        except (errors.NodeDiedError, errors.PendingCallsLimitError):
+        except errors.NodeDiedError, errors.PendingCallsLimitError:
             return False
         except errors.ZrayError as error:
             _log.warning(

@@ -1,7 +1,5 @@
 """The methods of exported KeyedActors, whose calls go to the key that their target names."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -53,7 +51,7 @@ def _parse_key(text: str) -> bytes:
     """Pack a key that is given in JSON. Raise OptionError if it is invalid."""
     try:
         return pack_key(_key_from(json.loads(text)))
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         raise OptionError(
             f'[{excerpt(text)}] is no key: give a JSON string or integer, {{"uuid": "..."}},'
             ' {"hex": "..."} for bytes, or an array of those',

@@ -7,8 +7,6 @@ interpreters that they start. Without a snapshot, a lazy import from another rel
 ImportError.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time
@@ -40,7 +38,7 @@ def _read(path: str) -> bytes | None:
     try:
         with open(path, "rb") as file:
             return file.read()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 
@@ -85,7 +83,7 @@ def _open(path: str) -> ZipFile | None:
 
     try:
         return ZipFile(path) if os.path.isfile(path) else None
-    except (OSError, BadZipFile):
+    except OSError, BadZipFile:
         return None
 
 

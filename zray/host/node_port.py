@@ -1,7 +1,5 @@
 """Remembers a node's port, so that it restarts where other nodes expect it."""
 
-from __future__ import annotations
-
 import os
 
 from zray.host.fsync import write_atomically
@@ -19,5 +17,5 @@ def load(directory: str) -> int:
     try:
         with open(os.path.join(directory, _FILE)) as file:
             return int(file.read())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

@@ -4,8 +4,6 @@ A driver or node that starts later can thus find the cluster even if the node at
 address is gone. Former voters stay in the list, so that their addresses still identify the cluster.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Sequence
@@ -44,7 +42,7 @@ def load(key_directory: str, matching: Iterable[str] | None = None) -> list[str]
     try:
         with open(os.path.join(key_directory, _NAME)) as file:
             stored = json.load(file)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     known = [each for each in stored if isinstance(each, str)] if isinstance(stored, list) else []
     return known if matching is None or not set(matching).isdisjoint(known) else []

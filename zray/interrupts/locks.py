@@ -1,7 +1,5 @@
 """Locks that can be recovered after an interrupt. The package's docstring explains the design."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable
@@ -88,7 +86,9 @@ class RepairingLock(OwnedRLock):
         self.release()
 
 
-def interrupt_safe(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], R]:
+def interrupt_safe[S: _Interruptible, **P, R](
+    method: Callable[Concatenate[S, P], R],
+) -> Callable[Concatenate[S, P], R]:
     """Decorate a method so that self.after_interrupt() runs if an exception leaves it."""
 
     @functools.wraps(method)

@@ -20,8 +20,6 @@ nothing.
 Format 2 has zeros in cell 12 and in the stamp, so opening migrates it by writing the magic number.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading
@@ -61,7 +59,7 @@ def boot_id() -> bytes:
     try:
         with open(_BOOT_ID) as file:
             return bytes.fromhex(file.read().strip().replace("-", ""))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b""
 
 

@@ -8,8 +8,6 @@ The file is in XDG_RUNTIME_DIR, which cron lacks and a logout deletes. It theref
 the state directory and in the temporary directory. A node in the default directory needs no list.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -86,7 +84,7 @@ def _read(path: str) -> list[str]:
                 return []
             stored: dict[str, Any] = json.load(file)
             return [str(stored["directory"]), *map(str, stored.get("earlier", ()))]
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return []
 
 

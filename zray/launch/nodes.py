@@ -4,8 +4,6 @@ The node is started by module name (``python -m zray.brokers node``), so the cal
 the brokers or actors packages. It reports readiness, or an error, in one line on a pipe.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os
@@ -214,7 +212,7 @@ def is_node_alive(directory: str) -> bool:
         with open(f"/proc/{pid}/status") as status, open(f"/proc/{pid}/stat") as stat:
             pending = next(line.split()[1] for line in status if line.startswith("SigPnd:"))
             flags = int(stat.read().rpartition(")")[2].split()[6])
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return running_pid(directory) is not None  # It has just exited, or there is no /proc.
     return not (int(pending, 16) & _SIGKILL_BIT or flags & _EXITING)
 

@@ -7,8 +7,6 @@ changes by two authorities can be merged. A revoked key stays revoked, even afte
 dropped it. The ACL contains no secrets.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import struct
@@ -289,7 +287,7 @@ def check_key(key: bytes, description: str) -> None:
     """Raise SecurityError unless these bytes are a key in Z85."""
     try:
         is_valid = len(key) == PUBLIC_KEY_BYTES and len(z85.decode(key)) == 32
-    except (KeyError, ValueError, struct.error):
+    except KeyError, ValueError, struct.error:
         is_valid = False
     if not is_valid:
         raise SecurityError(f"{description} is not {PUBLIC_KEY_BYTES} characters of Z85")

@@ -6,8 +6,6 @@ connection, closes the connections of revoked keys, and rotates the port's own k
 connections. A peer's claims about itself are trusted only as far as its key supports them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection
 
@@ -390,5 +388,5 @@ def _announced_name(frame: zmq.Frame) -> bytes:
     """Return the name in the handshake's metadata, or b"". Earlier releases add a suffix."""
     try:
         return bytes.fromhex(str(frame.get(PEER_PROPERTY)).partition(".")[0])
-    except (zmq.ZMQError, ValueError):
+    except zmq.ZMQError, ValueError:
         return b""  # A third-party client need not have a name.

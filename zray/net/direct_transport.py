@@ -13,8 +13,6 @@ writable. A peer must present its token (tokens.py) before any of its messages i
 operation can be resumed after an asynchronous exception without losing or repeating a message.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools
@@ -284,7 +282,7 @@ class DirectTransport:
                     arrived = self._from_node
                 self._reassembly.roll_back()
                 channel.parse(arrived, self._build_message, self._reassembly.commit)
-        except (RemoteProtocolError, struct.error, IndexError):
+        except RemoteProtocolError, struct.error, IndexError:
             self.malformed += 1
             is_open = False
         if not is_open:

@@ -4,8 +4,6 @@ Code that treats every OSError as a closed connection would kill a healthy proce
 message, because of a brief lack of memory. These functions tell the two cases apart.
 """
 
-from __future__ import annotations
-
 import copy
 import errno
 import threading
@@ -28,7 +26,7 @@ def is_transient(error: OSError) -> bool:
     return isinstance(error, BlockingIOError | InterruptedError) or is_resource_error(error)
 
 
-def retry_on_resource_error(attempt: Callable[[], T], timeout_s: float = float("inf")) -> T:
+def retry_on_resource_error[T](attempt: Callable[[], T], timeout_s: float = float("inf")) -> T:
     """Call ``attempt`` until it no longer fails with a resource error, and return its result.
 
     Args:

@@ -11,8 +11,6 @@ it does not help:
 - After a spin in vain it skips the next ones, and twice as many each time.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable
@@ -94,7 +92,7 @@ def _is_overloaded() -> bool:
             *_averages, threads, _last_pid = file.read(128).split()
         running, _total = threads.split(b"/")
         return int(running) > _CPUS
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -5,8 +5,6 @@ node even if the sender is killed at once, descriptors can be passed, and EOF re
 a millisecond.
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import os
@@ -127,7 +125,7 @@ class Channel:
             send = partial(socket.send_fds, self.socket, [data], list(descriptors))
             try:
                 data = data[retry_on_resource_error(send) :]
-            except (BrokenPipeError, ConnectionResetError):
+            except BrokenPipeError, ConnectionResetError:
                 self.is_broken = True
                 return
         if data:
@@ -366,7 +364,7 @@ class Listener:
         while True:
             try:
                 sock, _address = self.socket.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return None
             except OSError as error:
                 if not is_resource_error(error):
@@ -396,7 +394,7 @@ class Listener:
                 accept = self.socket._accept  # type: ignore[attr-defined]
                 numbers = map(_first, map(call, (accept,)))
                 self.accepted.extend(map(_stream_of, numbers))
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return False
             if not same_user(self.accepted[0]):
                 self.accepted.popleft().close()

@@ -1,7 +1,5 @@
 """The record of a detached job, and the keys of its entries in the key-value table."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
@@ -118,7 +116,7 @@ class DetachedJob(NamedTuple):
         return job
 
 
-def _unpack(record: Callable[..., _Record], packed: bytes, latest: int) -> _Record:
+def _unpack[Record](record: Callable[..., _Record], packed: bytes, latest: int) -> _Record:
     try:
         version, *fields = unpackb(packed, unicode_errors="surrogateescape")
         if not 1 <= version <= latest:

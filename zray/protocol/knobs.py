@@ -18,8 +18,6 @@ A declaration returns a plain number, so a limit costs nothing where it is read.
 the two environment variables below. They are not options, and may change in any release.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from types import FrameType
@@ -46,7 +44,7 @@ def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals["__spec__"].name)
 
 
-def _declare(value: _Number, *, tiny: _Number | None = None) -> _Number:
+def _declare[Number: (int, float)](value: _Number, *, tiny: _Number | None = None) -> _Number:
     """Return ``value``, unless a test has replaced the constant that is being assigned.
 
     Args:

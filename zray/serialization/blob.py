@@ -32,8 +32,6 @@ more, and if it then succeeds, the exception did not come from the value and pro
 Otherwise a SerializationError names the member at fault (inspect.py, unreadable.py).
 """
 
-from __future__ import annotations
-
 import io
 import os
 import pickle
@@ -327,7 +325,7 @@ def _encode_by_value(value: Any) -> Encoded:
     try:
         inband = dump_with_cloudpickle(value, output.take_buffer)
         return assemble(inband, output.buffers, tuple(refs))
-    except (NotInitializedError, NodeDiedError):
+    except NotInitializedError, NodeDiedError:
         raise  # The value holds a reference from a session that has ended.
     except Exception as error:
         if succeeds_on_retry(partial(dump_by_value, value, Output().take_buffer)):

@@ -12,8 +12,6 @@ cloudpickle's, which takes three checks. If one fails, plain cloudpickle pickles
   if the class has other attributes by now: all versions of a class share one class object.
 """
 
-from __future__ import annotations
-
 import abc
 import copyreg
 import pickle
@@ -179,7 +177,7 @@ def _definition_of(cls: type[Any]) -> Definition:
         raise NotCacheableError
     try:
         definition = _define(cls)
-    except (NotCacheableError, SerializationError, RecursionError):
+    except NotCacheableError, SerializationError, RecursionError:
         _uncacheable.add(cls)
         raise NotCacheableError from None
     if not definition.is_current():  # Another thread has changed the class meanwhile.

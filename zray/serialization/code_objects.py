@@ -5,8 +5,6 @@ object keeps its text for life. A stored lambda therefore still names the file a
 lambda was compiled, even if its actor has since resumed with an edited script.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -7,14 +7,12 @@ that still has one. A placeholder raises the same error if it is called, and pic
 that it stands for, so nothing is lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Generator
 from functools import partial
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.errors import SerializationError
 from zray.protocol.version import PYTHON
@@ -24,7 +22,6 @@ from . import bindings
 if TYPE_CHECKING:
     from .recompile import StoredCode
 
-T = TypeVar("T")
 _PLACEHOLDER = """
 def outer({variables}):
     def placeholder(*args, **kwargs):
@@ -118,7 +115,7 @@ def placeholder_of(function: Any) -> Placeholder | None:
     return placeholders.get(id(function.__code__)) if type(function) is FunctionType else None
 
 
-def checked(value: T) -> T:
+def checked[T](value: T) -> T:
     """Return a loaded value, or raise ForeignCodeError if it has a placeholder."""
     for definition in bindings.reachable_from(value) if placeholders else ():
         if (placeholder := placeholder_of(definition)) is not None:

@@ -4,8 +4,6 @@ The standard library builds them from texts that it does not keep, so they can't
 their source (code_objects.py). A twin class with the same fields supplies new ones.
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Iterator
 from types import FunctionType

@@ -14,8 +14,6 @@ state's pickle alone. Format 3 (b"S3") adds regions on a device, and is written 
 that has one. Format 1 has the same layout, with functions by value and absolute namespaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copyreg
 import io
@@ -154,7 +152,7 @@ def _dump_built_in(state: Any, memo: Memo | None = None, *, is_item: bool = Fals
     pickler.takes_collections = not is_item
     try:
         pickler.dump(state)
-    except (_NotBuiltInError, RecursionError):
+    except _NotBuiltInError, RecursionError:
         return None
     parts = pickler.parts
     if is_item:
@@ -230,7 +228,7 @@ class StateCodec:
             encoded = self.dumps(attribute, instance)
             if hasattr(kind, "__getattr__") and not hasattr(kind, "__setstate__"):
                 self._load(b"".join(encoded.parts))  # A proxy recurses while it is unpickled.
-        except (SerializationError, RecursionError):
+        except SerializationError, RecursionError:
             return False
         return True
 

@@ -5,8 +5,6 @@ that a function uses, so pickles and checksums do not depend on what the program
 import that fails stays lazy, and the receiver tries it again if the function ever uses it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging
@@ -31,7 +29,7 @@ def _deferring_failure(name: str) -> Generator[None]:
     """Leave an import's error to the code that uses the import, which may never run."""
     try:
         yield
-    except (Exception, SystemExit):
+    except Exception, SystemExit:
         logging.getLogger("zray").debug("zray: the import of %s stays lazy", name, exc_info=True)
 
 

@@ -9,7 +9,6 @@ This module knows no opcodes of other versions. It reads the raw argument of eac
 in every way that a version may have meant it, and looks for the new operand among those readings.
 """
 
-from __future__ import annotations
 import __future__
 
 import ast
@@ -121,7 +120,7 @@ class CompiledText:
 def _compiled(text: bytes, filename: str, flags: int) -> CompiledText | None:
     try:
         return CompiledText(text.decode("utf-8", "surrogatepass"), filename, flags)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return None
 
 

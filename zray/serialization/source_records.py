@@ -1,7 +1,5 @@
 """The records in which a journal keeps the text of the script and of the user's modules."""
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import os
@@ -41,7 +39,7 @@ class Source:
         try:
             with warnings.catch_warnings(action="ignore"):
                 tree = ascii(ast.dump(ast.parse(self.text))).encode()
-        except (SyntaxError, ValueError, RecursionError):
+        except SyntaxError, ValueError, RecursionError:
             tree = self.text
         return hashlib.blake2b(tree, digest_size=16).digest()
 
@@ -64,7 +62,7 @@ def as_read(file_content: bytes) -> bytes:
     """Return the text that linecache reads from a file, in UTF-8."""
     try:
         text = decode_source(file_content)
-    except (SyntaxError, UnicodeError):
+    except SyntaxError, UnicodeError:
         return b""
     return (text.removesuffix("\n") + "\n").encode("utf-8", "surrogatepass")
 

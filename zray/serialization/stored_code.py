@@ -6,8 +6,6 @@ passes that code to provide(). It leaves out a text that one of its sources has 
 A service sees the classes of ever new programs, so forget() drops the code that no value names.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import deque

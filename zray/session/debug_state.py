@@ -4,8 +4,6 @@ The results contain only plain types, with ids as 16 bytes. These functions chan
 the session's lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterable
 from itertools import islice
 from operator import attrgetter
@@ -132,7 +130,7 @@ def _label(route: ActorRoute | None, method: MethodField) -> str:
     return name if route is None or not route.class_name else f"{route.class_name}.{name}"
 
 
-def counted_rows(
+def counted_rows[T](
     items: Iterable[T],
     listed: int,
     row_of: Callable[[T], Row],

@@ -3,8 +3,6 @@
 Each decorator appends a note to the docstring. Only Deprecated can change behavior, by warning.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import warnings
@@ -50,7 +48,7 @@ def _decorator(args: tuple[Any, ...], note: str) -> Any:
     return mark(args[0]) if args else mark
 
 
-def _append_note(target: T, note: str) -> T:
+def _append_note[T](target: T, note: str) -> T:
     if note:
         target.__doc__ = f"{inspect.cleandoc(target.__doc__ or '')}\n\n{note}".strip()
     return target

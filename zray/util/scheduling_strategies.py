@@ -4,8 +4,6 @@ The option also accepts the strings "DEFAULT" and "SPREAD". A strategy does not 
 exists: the task or actor fails later if it does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 
@@ -48,7 +46,7 @@ class NodeAffinitySchedulingStrategy:
         text = node_id.hex() if isinstance(node_id, bytes) else node_id
         try:
             is_id = len(bytes.fromhex(text)) * 2 == _NODE_ID_HEX
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             is_id = False
         if not is_id:
             raise OptionError(

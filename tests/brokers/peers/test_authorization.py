@@ -1,7 +1,5 @@
 """Tests which peer messages clients and gateways may send, by role and content."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Sequence
 from typing import Any
@@ -124,7 +122,7 @@ def test_malformed_fields_raise_only_the_expected_errors(fields: list[Any]) -> N
         for role in Role:
             try:
                 look(role, row, fields)
-            except (RoleError, BreachError):
+            except RoleError, BreachError:
                 continue
 
 
