@@ -39,8 +39,8 @@ _CHECKED_MAX = knobs.raises(1000)
 """The number of keys of a shard whose states an upgrade tries to load before it commits. If the new
 code cannot load the state of another key, the calls to that key raise the error."""
 _TEXTS_MARK = b"\0texts1"
-"""This CODE record says that the shard's rows have the texts of their code. The digit is the format.
-Release 0.6 ignores it, and drops it from the journal."""
+"""This CODE record says that the shard's rows have the texts of their code. The digit is its
+format. Release 0.6 ignores the record, and drops it from the journal."""
 _TEXTS_MARK_ID = code_hash(_TEXTS_MARK)
 
 

@@ -1,29 +1,53 @@
-"""Selects the stored fixture whose bytecode this Python can load.
+"""Selects the fixtures that each Python has written, and supplies the source of their programs.
 
-The file of Python 3.11 has the plain name. That of another version is in a subdirectory such as
-python3.14. Releases before 0.6 have written no fixture on 3.15, so a test of stored bytecode needs
-the marker `introspection`, with which CI always runs it on 3.11 too.
+The fixture of Python 3.11 has the plain name. That of another version is in a subdirectory such as
+python3.14.
 """
 
-import sys
+import os
 from pathlib import Path
 
-import pytest
+from zray.serialization import code_objects
 
-PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 FIRST_PYTHON = "3.11"
-WRITERS = (FIRST_PYTHON, "3.14")
-WRITERS_OF_0_6 = (FIRST_PYTHON, "3.15")
-REFUSAL = f"use Python {FIRST_PYTHON} here too"
-"""A part of the error for the bytecode of a fixture that exists only for the first Python."""
-REFUSAL_OF_0_1 = "use Python 3.13 or older here too"
-"""Release 0.1 does not run on Python 3.14, so its bytecode is foreign there."""
-with_code_of_0_1 = pytest.mark.skipif(
-    PYTHON in ("3.12", "3.13"), reason="release 0.1 does not name the Python of its bytecode"
-)
+NO_SOURCE = "can't compile it, because it has no source file"
+"""A part of the error for the code of a program that has run from stdin."""
+
+_WITH_SOURCE = """
+from zray.protocol.code_ids import code_hash
+from zray.serialization import code_objects, stored_code
+
+TEXT, rebuild = {text!r}, code_objects.rebuild
+stored_code.provide({{code_hash(TEXT): TEXT}})
+
+def with_source(make, parts, filename, text_id, *rest):
+    return rebuild(make, parts, filename, text_id or code_hash(TEXT), *rest)
+
+code_objects.rebuild = with_source
+"""
 
 
 def written_by(python: str, fixture: Path) -> Path:
-    if python not in (WRITERS_OF_0_6 if "_0_6." in fixture.name else WRITERS):
-        pytest.skip(f"no {fixture.name} has bytecode of Python {python}")
     return fixture if python == FIRST_PYTHON else fixture.parent / f"python{python}" / fixture.name
+
+
+def customize(place, text: str, folder: str = "site") -> dict[str, str]:
+    """Return the variables with which each Python process runs a text at its start."""
+    site = place.program(text, "sitecustomize.py", folder).parent
+    paths = filter(None, [str(site), place.env.get("PYTHONPATH")])
+    return {"PYTHONPATH": os.pathsep.join(paths)}
+
+
+def supply_source(place, program: str) -> None:
+    """Load the code of a program that has run from stdin as if it had run from a file.
+
+    The writers of the releases' fixtures have used stdin, so their code names no text, and zray
+    refuses it. With the text, their logged calls still test the formats of those releases.
+    """
+    place.env |= customize(place, _WITH_SOURCE.format(text=program.encode()))
+
+
+def supply_source_here(monkeypatch, program: str) -> None:
+    """Do in this process what supply_source() does in those of a place."""
+    monkeypatch.setattr(code_objects, "rebuild", code_objects.rebuild)
+    exec(_WITH_SOURCE.format(text=program.encode()), {})

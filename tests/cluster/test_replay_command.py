@@ -9,7 +9,7 @@ import pytest
 import zray
 from tests import probes
 from tests.cluster.nodes import COMMAND
-from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL_OF_0_1, with_code_of_0_1
+from tests.cluster.stored_data import NO_SOURCE, supply_source
 
 CLASS = """
 class Counter:
@@ -72,12 +72,11 @@ def test_an_unknown_actor_name_is_reported(node):
 
 @pytest.mark.mandatory
 @pytest.mark.introspection
-@with_code_of_0_1
-def test_a_journal_of_this_format_can_be_replayed_by_later_releases():
-    found = replay(Path(__file__).with_name("format_1.journal"))
-    if PYTHON != FIRST_PYTHON:
-        assert REFUSAL_OF_0_1 in " ".join(found.stderr.split())
-        return
+def test_a_journal_of_this_format_can_be_replayed_by_later_releases(place):
+    journal = str(Path(__file__).with_name("format_1.journal"))
+    assert NO_SOURCE in " ".join(place.run("replay", journal).stderr.split())
+    supply_source(place, CLASS.format(change=""))
+    found = place.run("replay", journal)
     assert found.returncode == 0, found.stderr
     assert found.stdout.splitlines()[-1] == "the state after that: total=20"
 

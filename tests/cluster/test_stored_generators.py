@@ -10,8 +10,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL
-
 PROGRAM = """
 import json, os, sys
 import numpy as np, psutil, zray
@@ -60,10 +58,6 @@ def test_each_walker_continues_its_gaussian_numbers(place, kind):
 @pytest.mark.mandatory
 @pytest.mark.introspection
 @pytest.mark.parametrize(("kind", "drawn"), [("keys", range(6)), ("shared", [0, 2, 4, 5, 6, 7])])
-def test_the_stored_fixture_goes_on_or_names_its_python(place, kind, drawn):
+def test_the_stored_fixture_goes_on(place, kind, drawn):
     place.unpack(Path(__file__).with_name("stored_generators.tar.xz"))
-    if kind == "keys" or PYTHON == FIRST_PYTHON:
-        assert walk(place, kind) == normals(drawn)
-    else:  # Only the stored class may replay the logged calls.
-        driver = place.launch(PROGRAM, kind, str(place.folder))
-        assert REFUSAL in driver.communicate(timeout=90)[1]
+    assert walk(place, kind) == normals(drawn)

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL
-
 PROGRAM = """
 import dataclasses, os, sys, time, zray
 
@@ -203,12 +201,9 @@ def test_an_edited_program_finishes_the_methods_of_its_last_run(place):
 
 @pytest.mark.mandatory
 @pytest.mark.introspection
-def test_the_stored_fixture_goes_on_or_names_its_python(place):
+def test_the_stored_fixture_goes_on(place):
     place.unpack(Path(__file__).with_name("stored_steps.tar.xz"))
-    if PYTHON == FIRST_PYTHON:
-        place.drive(PROGRAM, "second")
-    else:
-        assert REFUSAL in place.launch(PROGRAM, "second").communicate(timeout=90)[1]
+    place.drive(PROGRAM, "second")
 
 
 @pytest.mark.mandatory
@@ -217,17 +212,11 @@ def test_the_stored_fixture_goes_on_or_names_its_python(place):
 def test_the_steps_of_objects_match_in_each_stored_format(place, format):
     """Release 0.5 has written format 1, whose outcomes are copies."""
     place.unpack(Path(__file__).with_name(f"stored_seats_{format}.tar.xz"))
-    if PYTHON == FIRST_PYTHON:
-        place.drive(SEATS, "second", format)
-    else:
-        assert REFUSAL in place.launch(SEATS, "second", format).communicate(timeout=90)[1]
+    place.drive(SEATS, "second", format)
 
 
 @pytest.mark.mandatory
 @pytest.mark.introspection
 def test_stored_generators_repeat_their_items_and_an_interrupted_one_runs_again(place):
     place.unpack(Path(__file__).with_name("stored_tokens.tar.xz"))
-    if PYTHON == FIRST_PYTHON:
-        place.drive(TOKENS, "second")
-    else:
-        assert REFUSAL in place.launch(TOKENS, "second").communicate(timeout=90)[1]
+    place.drive(TOKENS, "second")

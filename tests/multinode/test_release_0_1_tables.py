@@ -3,20 +3,21 @@
 release_0_1_tables_writer.py wrote the fixture with that release. Never write it with a later one.
 """
 
-import pickle
-import sys
 import tarfile
 from pathlib import Path
 
 import pytest
 
 import zray
-from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL_OF_0_1, with_code_of_0_1
+from tests.cluster.stored_data import NO_SOURCE, supply_source_here
 from tests.waiting import wait_until
+from zray.compat import removed_names
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 
 pytestmark = [pytest.mark.mandatory, pytest.mark.introspection]
+
+WRITER = Path(__file__).parents[1] / "whitebox/multinode/release_0_1_tables_writer.py"
 
 
 @pytest.fixture
@@ -43,24 +44,16 @@ def test_a_backup_restores_its_values_jobs_and_placement_groups(restored):
     assert zray.util.list_named_actors() == []
 
 
-@with_code_of_0_1
-def test_stored_pickles_find_the_modules_that_they_name(restored):
+def test_stored_pickles_find_the_modules_that_they_name(restored, monkeypatch):
     def load(name):
-        return pickle.loads(kv.get(name, namespace="pickles"))
+        return removed_names.loads(kv.get(name, namespace="pickles"))
 
-    if PYTHON == FIRST_PYTHON:
-        assert zray.get(load("function").remote(4), timeout=30) == 16
-        assert zray.get(load("actor class").remote().add.remote(2), timeout=30) == 2
-        assert load("instance").x == 3
-    else:
-        refusal = zray.errors.SerializationError, REFUSAL_OF_0_1
-        refusals = dict.fromkeys(("function", "actor class", "instance"), refusal)
-        if sys.version_info >= (3, 15):
-            # Pickle misses a private class of `dataclasses` before it reaches any code of zray.
-            refusals["instance"] = AttributeError, "_MISSING_TYPE"
-        for name, (kind, text) in refusals.items():
-            with pytest.raises(kind, match=text):
-                load(name)
+    with pytest.raises(zray.errors.SerializationError, match=NO_SOURCE):
+        zray.get(load("function").remote(4), timeout=30)
+    supply_source_here(monkeypatch, WRITER.read_text())
+    assert zray.get(load("function").remote(4), timeout=30) == 16
+    assert zray.get(load("actor class").remote().add.remote(2), timeout=30) == 2
+    assert load("instance").x == 3
     assert load("array").tolist() == [[0, 3], [1, 4], [2, 5]]
     assert load("placement group").bundle_specs == [{"CPU": 1}]
     assert load("strategy").soft is True

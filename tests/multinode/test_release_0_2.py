@@ -5,15 +5,17 @@ The writers of releases 0.3 to 0.5 have stored the data of the same program with
 """
 
 import json
+import re
 import tarfile
 from pathlib import Path
 
 import pytest
 
 import zray
-from tests.cluster.stored_data import PYTHON, written_by
+from tests.cluster.stored_data import FIRST_PYTHON, supply_source, written_by
 from tests.multinode.release_0_3_writer import KEYS
 from tests.waiting import wait_until
+from zray.protocol.version import PYTHON
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 
@@ -26,7 +28,25 @@ LEDGER = [[15, 15, 0], [1, 2, 4, 8], [20_000]]
 JOBS = {"0": "succeeded", "3": "failed", "cancelled": "stopped", "running": "failed"}
 
 
-def extract(place, kind, *names, release="0_2", subject="release", python=PYTHON):
+PROGRAMS = {
+    r"\w+_tensors": "release_0_6_tensors.py",
+    r"(closed|killed)_\w+": "release_0_6_program.py",
+    r"steps_\w+": "release_0_5_program.py",
+    r"revived_\w+": "release_0_4_program.py",
+    r"unfinished|cluster": "release_0_3_program.py",
+}
+"""The program that has written each folder of a fixture, unless it is that of the fixture."""
+each_writer = pytest.mark.parametrize("python", [FIRST_PYTHON, "3.14"])
+
+
+def extract(
+    place, kind, *names, release="0_2", subject="release", python=FIRST_PYTHON, has_source=True
+):
+    """Put parts of one folder of a fixture into the place."""
+    own = f"{subject}_{'0_2' if subject == 'release' else release}_program.py"
+    program = next((name for kinds, name in PROGRAMS.items() if re.fullmatch(kinds, kind)), own)
+    if has_source and python != PYTHON:
+        supply_source(place, (HERE / program).read_text())
     with tarfile.open(written_by(python, HERE / f"{subject}_{release}.tar.xz")) as archive:
         for member in archive:
             top, *parts = Path(member.name).parts
@@ -57,11 +77,14 @@ def check_tables(place):
 
 
 @pytest.mark.parametrize(
-    ("release", "kind"),
-    [("0_2", "closed"), *((each, "killed") for each in ("0_2", "0_3", "0_4", "0_5"))],
+    ("release", "kind", "python"),
+    [
+        *(("0_2", "closed", FIRST_PYTHON), ("0_2", "killed", "3.14")),
+        *((each, "killed", FIRST_PYTHON) for each in ("0_2", "0_3", "0_4", "0_5")),
+    ],
 )
-def test_the_directory_of_a_head_and_a_durable_directory_open(place, release, kind):
-    extract(place, kind, "node", "durable", "jobs.json", release=release)
+def test_the_directory_of_a_head_and_a_durable_directory_open(place, release, kind, python):
+    extract(place, kind, "node", "durable", "jobs.json", release=release, python=python)
     assert place.run("state", "durable", "--verify").returncode == 0
     place.start(*HEAD)
     assert json.loads(place.drive(PROGRAM, "read_directory")) == {
@@ -73,13 +96,14 @@ def test_the_directory_of_a_head_and_a_durable_directory_open(place, release, ki
     check_tables(place)
 
 
-def test_a_replay_with_another_version_of_a_library_names_that_cause_and_loses_nothing(place):
+def test_a_replay_that_may_need_a_module_is_refused_and_loses_nothing(place):
+    """Release 0.2 has stored no source of modules, so nothing shows that they are unchanged."""
     extract(place, "killed", "durable")
-    place.program("import numpy\nnumpy.__version__ = '99.0'", "sitecustomize.py", "newer")
+    place.program("", "prices.py")
     local = {"ZRAY_ADDRESS": "local"}
-    newer = local | {"PYTHONPATH": str(place.folder / "newer")}
-    refused = place.launch(PROGRAM, "read_directory", env=newer).communicate(timeout=90)[1]
-    assert "or the version of a library that it uses" in refused
+    with_module = PROGRAM.replace('"stored")', '"stored", runtime_env={"preload": ["prices"]})')
+    refused = place.launch(with_module, "read_directory", env=local).communicate(timeout=90)[1]
+    assert "zray 0.2 has logged calls without the source of prices" in refused
     assert json.loads(place.drive(PROGRAM, "read_directory", env=local))["actors"] == [LEDGER] * 2
 
 
@@ -123,8 +147,9 @@ def test_an_exported_journal_replays(place):
     assert "[3., 3., 0., 0.]" in done.stdout
 
 
-def test_unfinished_calls_to_keys_take_effect_once_and_their_timers_go_on(place):
-    extract(place, "killed", "durable", subject="keys")
+@each_writer
+def test_unfinished_calls_to_keys_take_effect_once_and_their_timers_go_on(place, python):
+    extract(place, "killed", "durable", subject="keys", python=python)
     seen = [1, 11, 12, 22, True, True, 122, 222, 223, 233, 234, 244]
     assert json.loads(place.drive((HERE / "keys_0_2_program.py").read_text(), "read")) == {
         **{name: [seen, ["ActorHandle", "ActorMethod"]] for name in ("replay", "state", "key")},

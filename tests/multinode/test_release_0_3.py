@@ -10,7 +10,7 @@ import json
 import pytest
 
 from tests.multinode.release_0_3_program import KEYS
-from tests.multinode.test_release_0_2 import HEAD, HERE, extract
+from tests.multinode.test_release_0_2 import HEAD, HERE, each_writer, extract
 from tests.multinode.test_voters import start
 
 pytestmark = [pytest.mark.mandatory, pytest.mark.introspection]
@@ -33,8 +33,9 @@ def stored_keys_and_timers(place, directory):
 
 
 @each_release
-def test_waiting_turns_held_calls_and_async_calls_take_effect_once(place, release):
-    extract(place, "unfinished", "durable", release=release)
+@each_writer
+def test_waiting_turns_held_calls_and_async_calls_take_effect_once(place, release, python):
+    extract(place, "unfinished", "durable", release=release, python=python)
     assert stored_keys_and_timers(place, "durable") == [8, 2]
     assert json.loads(place.drive(PROGRAM, "read_directory", env={"ZRAY_ADDRESS": "local"})) == {
         "tellers": [[1, 11], [1, 11]],
@@ -80,8 +81,9 @@ def test_an_exported_journal_of_format_2_replays(place, release):
     assert calls == ["add(3) -> 3", "add(4) -> 7"]
 
 
-def test_the_digests_of_subscriptions_are_reported_until_their_keys_subscribe_again(place):
-    extract(place, "killed", "durable", release="0_3", subject="subscriptions")
+@each_writer
+def test_the_digests_of_subscriptions_are_reported_until_their_keys_subscribe_again(place, python):
+    extract(place, "killed", "durable", release="0_3", subject="subscriptions", python=python)
     program = (HERE / "subscriptions_0_3_program.py").read_text()
     out, err = place.launch(program, "read", embedded=True).communicate(timeout=60)
     assert json.loads(out) == [[1], [1], [2]], err

@@ -8,9 +8,9 @@ import json
 
 import pytest
 
-from tests.cluster.stored_data import PYTHON, WRITERS
+from tests.cluster.stored_data import NO_SOURCE, supply_source
 from tests.multinode.release_0_5_program import DELETED_NOTES, notes_to_add
-from tests.multinode.test_release_0_2 import HEAD, HERE, extract
+from tests.multinode.test_release_0_2 import HEAD, HERE, each_writer, extract
 from tests.multinode.test_release_0_4 import set_current_boot_id
 from tests.multinode.test_voters import start
 
@@ -70,11 +70,16 @@ def test_the_methods_of_a_cluster_resume(place, source):
     check_program(place, "cluster")
 
 
-def test_logged_calls_ask_for_the_python_that_has_written_them(place):
-    other = next(each for each in WRITERS if each != PYTHON)
-    extract(place, "steps_directory", "durable", release="0_5", python=other)
-    for _attempt in range(2):  # The first refusal leaves the calls in the journal.
+@each_writer
+def test_logged_calls_without_a_source_are_refused_and_stay_whole(place, python):
+    names = "durable", "report.json"
+    extract(place, "steps_directory", *names, release="0_5", python=python, has_source=False)
+    for _attempt in range(2):
         driver = place.launch(PROGRAM, "read", "directory", embedded=True)
-        assert f"use Python {other} here too" in driver.communicate(timeout=60)[1]
+        error = driver.communicate(timeout=60)[1]
+        assert NO_SOURCE in error
+        assert f"run the program once more on Python {python}" in error
         assert driver.returncode == 1
     assert place.run("state", "durable", "--verify").returncode == 0
+    supply_source(place, PROGRAM)
+    check_program(place, "directory", LOCAL)

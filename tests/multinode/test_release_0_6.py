@@ -17,6 +17,7 @@ from tests.multinode.test_voters import start
 
 pytestmark = [pytest.mark.mandatory, pytest.mark.introspection]
 each_end = pytest.mark.parametrize("end", ["closed", "killed"])
+each_writer = pytest.mark.parametrize("python", ["3.11", "3.15"])
 
 PROGRAM = (HERE / "release_0_6_program.py").read_text()
 LOCAL = {"ZRAY_ADDRESS": "local"}
@@ -75,9 +76,9 @@ def expected_shelf(long_line_count):
     }
 
 
-def unpack(place, folder, *names):
+def unpack(place, folder, *names, python="3.15"):
     """Extract a part of the fixture, and make the module of its records importable."""
-    extract(place, folder, *names, release="0_6")
+    extract(place, folder, *names, release="0_6", python=python)
     (library := place.folder / "library").mkdir()
     shutil.copy(HERE / "release_0_6_records.py", library)
     paths = filter(None, [place.env.get("PYTHONPATH"), str(library)])
@@ -102,15 +103,17 @@ def check_program(place, kind, end, env=None):
 
 
 @each_end
-def test_a_durable_directory_opens(place, end):
-    unpack(place, f"{end}_directory", "durable")
+@each_writer
+def test_a_durable_directory_opens(place, end, python):
+    unpack(place, f"{end}_directory", "durable", python=python)
     assert place.run("state", "durable", "--verify").returncode == 0
     check_program(place, "directory", end, LOCAL)
 
 
 @each_end
-def test_the_directory_of_a_standalone_node_opens_in_the_same_boot(place, end):
-    unpack(place, f"{end}_standalone", "node")
+@each_writer
+def test_the_directory_of_a_standalone_node_opens_in_the_same_boot(place, end, python):
+    unpack(place, f"{end}_standalone", "node", python=python)
     set_current_boot_id(place.node)
     place.start()
     check_program(place, "standalone", end)
@@ -120,7 +123,7 @@ def test_the_directory_of_a_standalone_node_opens_in_the_same_boot(place, end):
 @each_end
 def test_a_cluster_opens(place, end, source):
     names = ["tables.backup"] if source == "backup" else ["node", "other"]
-    unpack(place, f"{end}_cluster", *names)
+    unpack(place, f"{end}_cluster", *names, python="3.11" if end == "killed" else "3.15")
     head = place.start(*HEAD, *(["--restore", *names] if source == "backup" else []))
     start(place, "other", "--join", head["address"], "--keys", "none")
     check_program(place, "cluster", end)

@@ -19,7 +19,7 @@ class Unpickler(pickle.Unpickler):
 
 
 def loads(data: bytes) -> Any:
-    """Do as pickle.loads() does. Only a pickle that misses such a class pays for the slower load."""
+    """Load a pickle. Only one that names a removed class pays for the slower unpickler."""
     try:
         return pickle.loads(data)
     except AttributeError as error:

@@ -93,8 +93,8 @@ def rebuild(
         found = module and module.find(foreign_code.family_of(stored), python)
         if found is None:
             arguments = make, parts, filename, text_id, is_main, python
-            cause = foreign_code.cause_of(stored, text_id, text, is_valid=module is not None)
-            return foreign_code.placeholder_for(stored, python, cause, arguments)
+            message = foreign_code.refusal_of(stored, python, text_id, text)
+            return foreign_code.placeholder_for(stored, message, arguments)
         code, codes = found, [found, *nested_in(found)]
     for each in codes:
         _remember(each, text_id, text)

@@ -57,38 +57,30 @@ def family_of(stored: StoredCode) -> list[StoredCode]:
     return [stored, *(code for each in nested if each for code in family_of(each.stored))]
 
 
-def cause_of(stored: StoredCode, text_id: bytes, text: bytes, *, is_valid: bool) -> str:
-    """Return why code can't be compiled, and the remedy if a file would help."""
+def refusal_of(stored: StoredCode, python: str, text_id: bytes, text: bytes) -> str:
+    """Return why code can't be compiled from a text, or without one, and the remedies."""
+    python = python or "3.13 or older"
     if not text_id:
-        return "it has no source file"
-    if not text:
-        return (
-            f"{stored.co_filename} has changed since, or is gone. Put that version of the file back,"
-            " or into a directory of PYTHONPATH"
+        cause = "it has no source file."
+    elif not text:
+        cause = (
+            "the file has changed since, or is gone. Put that version of it back, or into a"
+            " directory of PYTHONPATH, until each actor and key has run once."
         )
-    if not is_valid:
-        return f"its source is not valid in Python {PYTHON}"
-    return "it was stored again after an edit of the file, which no longer has it"
-
-
-def remedy_for(python: str) -> str:
-    """Return the advice for code of another Python that can't run here."""
+    else:
+        cause = "the text that is stored with it has other code, or is not valid in this Python."
     return (
-        f"Nothing is lost. The release of zray that has stored it, and 0.6.0 for all earlier ones,"
-        f" still opens it on Python {python or '3.13 or older'}: run the program there once, replace"
-        " each stored lambda, closure and local class with a top-level one, and stop it cleanly"
-    )
-
-
-def placeholder_for(
-    stored: StoredCode, python: str, cause: str, arguments: tuple[Any, ...]
-) -> CodeType:
-    """Return a code object with the names of the stored one, which raises when it is called."""
-    message = (
         f"{stored.co_qualname} ({stored.co_filename}, line {stored.co_firstlineno}) is stored as"
-        f" code of Python {python or '3.13 or older'}, and Python {PYTHON} can't compile it, because"
-        f" {cause}. {remedy_for(python)}"
+        f" code of Python {python}, and Python {PYTHON} can't compile it, because {cause} Nothing"
+        " is lost. A __setstate__ of the actor's class can replace such code in its state. Or run"
+        f" the program once more on Python {python} with the zray that has stored it (0.6.0 for"
+        " all releases up to that), replace each stored lambda, closure and local class with a"
+        " top-level one, and stop it cleanly"
     )
+
+
+def placeholder_for(stored: StoredCode, message: str, arguments: tuple[Any, ...]) -> CodeType:
+    """Return a code object with the names of the stored one, which raises when it is called."""
     variables = ", ".join(f"_{index}" for index in range(len(stored.co_freevars)))
     text = _PLACEHOLDER.format(variables=variables, module=__name__, message=message)
     code = compile(text, stored.co_filename, "exec")
@@ -124,7 +116,7 @@ def checked[T](value: T) -> T:
 
 
 def check_replay(instance: Any) -> None:
-    """Raise ForeignCodeError if a replay has called a placeholder, or has put one into the state."""
+    """Raise ForeignCodeError if a replay has called a placeholder, or left one in the state."""
     if _calls:
         raise ForeignCodeError(_calls.pop())
     checked(instance)

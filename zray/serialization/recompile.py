@@ -5,8 +5,8 @@ recorded the hash of the file at each commit, even for a lambda from before an e
 therefore matches only if its parameters, variables, names, literals and operators equal the stored
 ones, at the same columns. It may have moved to another line.
 
-This module knows no opcodes of other versions. It reads the raw argument of each stored instruction
-in every way that a version may have meant it, and looks for the new operand among those readings.
+The check needs no opcodes of other versions. For each instruction that this Python compiles, it
+looks for the same operand among the arguments of the stored instructions at that position.
 """
 
 import __future__
@@ -19,6 +19,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from itertools import pairwise
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -33,12 +34,29 @@ _KINDS = (
 )
 _VERSION_SCOPES = re.compile(r"(<(list|set|dict)comp>|<locals>|<generic parameters of \w+>)\.")
 """The parts of a qualified name that differ between versions."""
-_NAMING_OPERATIONS = re.compile(r"LOAD_(FAST(?!_AND_CLEAR).*|DEREF|GLOBAL|ATTR)|STORE_ATTR")
+_VARIABLE_LOADS = re.compile(r"LOAD_(FAST(?!_AND_CLEAR).*|DEREF)")
 _IMMEDIATE_LOADS = ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 """The argument of these instructions stands for a constant that `co_consts` lacks."""
-_WITHOUT_IMMEDIATES = ("", "3.11", "3.12", "3.13")
-_COMPARISON_SHIFTS = {"3.11": (0,), "3.12": (4,), "": (0, 4, 5)}
-"""The bits by which a version shifts the number of a comparison. Later versions shift by 5."""
+_CACHE = 0
+"""The opcode that fills the space after an instruction."""
+
+
+class _Encoding(NamedTuple):
+    """How one version of Python encodes the arguments of its instructions."""
+
+    comparison_shift: int = 5
+    attribute_shift: int = 1
+    has_pairs: bool = True
+    """Whether one instruction can load two variables."""
+    has_immediates: bool = True
+
+
+_ENCODINGS = {
+    "3.11": _Encoding(0, 0, has_pairs=False, has_immediates=False),
+    "3.12": _Encoding(4, has_pairs=False, has_immediates=False),
+    "3.13": _Encoding(has_immediates=False),
+}
+"""The versions that differ from this one. Release 0.1 has run on these, and has recorded none."""
 
 
 class StoredCode(NamedTuple):
@@ -70,19 +88,19 @@ _Span = tuple[Any, ...]
 
 
 class _Argument(NamedTuple):
-    """The lowest byte of the argument of a stored instruction."""
+    """The lowest byte of the argument of a stored instruction, and that of the next one."""
 
     byte: int
+    next_byte: int
     code: StoredCode
 
-    def may_name(self, name: str) -> bool:
-        """Return whether the byte may be an index of the name, with flags or a second index."""
-        code, byte = self.code, self.byte
+    def may_load(self, names: tuple[str, ...], *, has_pairs: bool) -> bool:
+        """Return whether the instruction may load a variable, or begin the load of two."""
+        code = self.code
         variables = [*dict.fromkeys((*code.co_varnames, *code.co_cellvars)), *code.co_freevars]
-        return name in (
-            *(*code.co_names[byte::256], *code.co_names[byte >> 1 :: 128]),
-            *(*variables[byte::256], *variables[byte >> 4 :][:1], *variables[byte & 15 :][:1]),
-        )
+        is_pair = has_pairs and len(names) == 2
+        indices = divmod(self.byte, 16) if is_pair else (self.byte, self.next_byte)
+        return all(name in variables[at::256] for name, at in zip(names, indices, strict=False))
 
 
 class CompiledText:
@@ -106,10 +124,12 @@ class CompiledText:
         """
         stored = family[0]
         namesakes = self._by_name.get(_VERSION_SCOPES.sub("", stored.co_qualname), ())
+        encodings = [_ENCODINGS.get(python, _Encoding())] if python else _ENCODINGS.values()
         found = [
             code
             for code in namesakes
-            if _signature_of(code) == _signature_of(stored) and _has_body(code, family, python)
+            if _signature_of(code) == _signature_of(stored)
+            if any(_has_body(code, family, encoding) for encoding in encodings)
         ]
         found = [code for code in found if code.co_firstlineno == stored.co_firstlineno] or found
         bodies = {code.replace(co_firstlineno=1, co_linetable=b"") for code in found}
@@ -157,7 +177,7 @@ def _is_special(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
 
 
-def _has_body(code: CodeType, family: list[StoredCode], python: str) -> bool:
+def _has_body(code: CodeType, family: list[StoredCode], encoding: _Encoding) -> bool:
     if _names_of([code]) != _names_of(family):
         return False
     arguments = _arguments_by_span(family, code.co_firstlineno - family[0].co_firstlineno)
@@ -166,9 +186,12 @@ def _has_body(code: CodeType, family: list[StoredCode], python: str) -> bool:
         literals |= {"True", "False"}
     own = [(each, _span_of(each.positions)) for each in dis.get_instructions(code)]
     own = [(instruction, span) for instruction, span in own if span]
-    # Python 3.12 keeps no position for the body of `lambda: 0`.
-    return (not arguments or _has_same_end(own, arguments)) and all(
-        _is_stored(instruction, arguments.get(span, []), literals, python)
+    if not arguments:  # Python 3.12 keeps no position for a lambda that returns a constant.
+        body = [each for each, _span in own if each.opname != "RETURN_VALUE"]
+        is_constant = len(body) == 1 and body[0].opname in ("LOAD_CONST", *_IMMEDIATE_LOADS)
+        return is_constant and _literals_of([body[0].argval, None]) == literals | {"None"}
+    return _has_same_end(own, arguments) and all(
+        _is_stored(instruction, arguments.get(span, []), literals, encoding)
         for instruction, span in own
     )
 
@@ -192,11 +215,11 @@ def _arguments_by_span(family: list[StoredCode], moved_by: int) -> dict[_Span, l
         first_line = code.co_firstlineno + moved_by
         # Any code object can decode the table, whose format is the same from Python 3.11 on.
         table = _span_of.__code__.replace(co_linetable=code.co_linetable, co_firstlineno=first_line)
-        for span, byte in zip(
-            map(_span_of, table.co_positions()), code.co_code[1::2], strict=False
-        ):
+        units = zip(table.co_positions(), code.co_code[::2], code.co_code[1::2], strict=False)
+        instructions = [(_span_of(at), byte) for at, opcode, byte in units if opcode != _CACHE]
+        for (span, byte), (_next_span, next_byte) in pairwise([*instructions, ((), 0)]):
             if span:
-                found.setdefault(span, []).append(_Argument(byte, code))
+                found.setdefault(span, []).append(_Argument(byte, next_byte, code))
     return found
 
 
@@ -214,21 +237,28 @@ def _literals_of(constants: Iterable[Any]) -> set[str]:
 
 
 def _is_stored(
-    instruction: dis.Instruction, arguments: list[_Argument], literals: set[str], python: str
+    instruction: dis.Instruction,
+    arguments: list[_Argument],
+    literals: set[str],
+    encoding: _Encoding,
 ) -> bool:
     """Return whether the stored arguments at the position of an instruction have its operand."""
     opname, operand = instruction.opname, instruction.argval
     raw = {each.byte for each in arguments}
-    if opname in _IMMEDIATE_LOADS and python not in _WITHOUT_IMMEDIATES and instruction.arg in raw:
+    if opname in _IMMEDIATE_LOADS and encoding.has_immediates and instruction.arg in raw:
         return True
     if opname == "LOAD_CONST" or opname in _IMMEDIATE_LOADS:
         return _literals_of([operand]) <= literals
     if opname == "BINARY_OP":  # A subscript had an instruction of its own before Python 3.14.
         return instruction.arg in raw or (instruction.argrepr == "[]" and bool(raw))
     if opname == "COMPARE_OP":
-        numbers = {byte >> shift for byte in raw for shift in _COMPARISON_SHIFTS.get(python, (5,))}
-        return dis.cmp_op.index(operand) in numbers
-    if _NAMING_OPERATIONS.fullmatch(opname) and arguments:
-        name = operand[0] if type(operand) is tuple else operand
-        return _is_special(name) or any(each.may_name(name) for each in arguments)
-    return True
+        return dis.cmp_op.index(operand) in {byte >> encoding.comparison_shift for byte in raw}
+    if not arguments or (type(operand) is str and _is_special(operand)):
+        return True
+    if _VARIABLE_LOADS.fullmatch(opname):
+        names: Any = operand if type(operand) is tuple else (operand,)
+        return any(each.may_load(names, has_pairs=encoding.has_pairs) for each in arguments)
+    shift = {"LOAD_GLOBAL": 1, "LOAD_ATTR": encoding.attribute_shift, "STORE_ATTR": 0}.get(opname)
+    return shift is None or any(
+        operand in each.code.co_names[each.byte >> shift :: 256 >> shift] for each in arguments
+    )

@@ -1,9 +1,9 @@
 """Reads the source text of by-value code, and lets workers show it.
 
-code_objects.py stores the text of a code object's file in the GCS, under its hash. install() fetches
-the text once and gives it to linecache, which tracebacks, inspect, warnings and debuggers all use.
-They then show the driver's source, even for a notebook cell or a script that exists on no other
-node. If the text is unavailable, the code still runs.
+code_objects.py stores the text of a code object's file in the GCS, under its hash. install()
+fetches the text once and gives it to linecache, which tracebacks, inspect, warnings and debuggers
+all use. They then show the driver's source, even for a notebook cell or a script that exists on no
+other node. If the text is unavailable, the code still runs.
 """
 
 import contextlib
@@ -85,9 +85,9 @@ def read(code: CodeType) -> tuple[bytes, bytes]:
     if current is None or time.monotonic() - current.checked_at_s > _RECHECK_S:
         current = _texts[filename] = _read(code, current)
     imported = source_finder.texts.get(filename) or source_finder.earlier_texts.get(filename)
-    if imported and imported != current.data and (text := as_read(imported)) != current.data:
-        if _has_code(text, code) and not _has_code(current.data, code):
-            return code_hash(text), text
+    text = as_read(imported) if imported and imported != current.data else current.data
+    if text != current.data and _has_code(text, code) and not _has_code(current.data, code):
+        return code_hash(text), text
     return current.source_id, current.data
 
 

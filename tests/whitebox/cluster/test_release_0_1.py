@@ -4,7 +4,6 @@ release_0_1_writer.py wrote the fixtures with that release. Never write them aga
 """
 
 import lzma
-import sys
 from pathlib import Path
 
 import msgpack
@@ -12,7 +11,7 @@ import numpy as np
 import pytest
 
 import zray
-from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL_OF_0_1, with_code_of_0_1
+from tests.cluster.stored_data import supply_source_here
 from zray.actor import ActorHandle
 from zray.actors.values import ValueIO
 from zray.cli import replay
@@ -51,9 +50,6 @@ CALLS = {
     "named with refs": ((LARGE, ["<text>"]), {}, ["large", "text"]),
 }
 """The args, the kwargs and the lineage references of each call."""
-WITH_CODE = ("own value", "own value among others")
-# Python 3.15 lacks a private class of `dataclasses`, which these pickles name before their code.
-DATACLASS_REFUSAL = REFUSAL_OF_0_1 if sys.version_info < (3, 15) else "the version of Python that"
 TASK_NAMES = {"named": "rollout 7", "named with refs": "rollout 8"}
 MAPS = {
     "plain map": ([1, "a", None], {}),
@@ -86,6 +82,11 @@ def runtime(node):
     return global_state.runtime()
 
 
+@pytest.fixture(autouse=True)
+def _source(monkeypatch):
+    supply_source_here(monkeypatch, (HERE / "release_0_1_writer.py").read_text())
+
+
 def comparable(value):
     if isinstance(value, zray.ObjectRef):
         return f"<{NAMES[value.id]}>"
@@ -110,21 +111,14 @@ def test_every_recorded_batch_is_checked():
 
 
 @pytest.mark.parametrize("writable", [False, True])
-@pytest.mark.parametrize(
-    "form",
-    [pytest.param(each, marks=with_code_of_0_1 if each in WITH_CODE else ()) for each in CALLS],
-)
+@pytest.mark.parametrize("form", CALLS)
 def test_a_call_has_its_values_name_and_lineage(runtime, form, writable):
     args, kwargs, references = CALLS[form]
     stored = FIXTURE["batches"][form]
     # A restarted actor converts the arguments of its unfinished tasks to the current format.
     for data in (stored, unpack_record(stored).pack()):
-        if form in WITH_CODE and PYTHON != FIRST_PYTHON:
-            with pytest.raises(zray.errors.SerializationError, match=DATACLASS_REFUSAL):
-                RecordedValues(runtime).load_arguments(data, writable)
-        else:
-            found = RecordedValues(runtime).load_arguments(data, writable)
-            assert comparable(found) == comparable((args, kwargs))
+        found = RecordedValues(runtime).load_arguments(data, writable)
+        assert comparable(found) == comparable((args, kwargs))
         assert arguments.task_name([data], 0) == TASK_NAMES.get(form, "")
         assert lineage(msgpack.packb([data]), is_map=False).get(0, []) == references
 
@@ -143,14 +137,9 @@ def test_a_negative_position_is_the_value_of_a_nested_reference():
     assert blob.decode(record.nested[FIXTURE["ids"]["late"]]) == 9
 
 
-@with_code_of_0_1
 def test_an_exported_journal_replays(runtime, capsys):
     """The replay runs in a session, because an export lacks the classes of the arguments."""
     journal = str(HERE / "format_1_release_0_1.journal")
-    if PYTHON != FIRST_PYTHON:
-        with pytest.raises(zray.errors.SerializationError, match=REFUSAL_OF_0_1):
-            replay.replay(journal, None, replay.ReplayRequest())
-        return
     assert replay.replay(journal, None, replay.ReplayRequest()) == 0
     printed = capsys.readouterr().out
     for call in (

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from zray.errors import SerializationError
-from zray.serialization import contained_refs, functions, reducers
+from zray.serialization import contained_refs, functions
 
 
 class Ref:
@@ -154,14 +154,6 @@ def test_code_keeps_its_file_name_regardless_of_cloudpickle():
     loaded = functions.load(functions.export(outer)[1])
     assert loaded.__code__.co_filename == __file__
     assert loaded().__code__.co_filename == __file__, "a nested function has its own code object"
-
-
-def test_bytecode_of_another_python_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr(reducers, "_PYTHON", "3.99")
-        _identity, data, _refs = functions.export(lambda: 7)
-    with pytest.raises(SerializationError, match=r"pickled by Python 3\.99, and this process runs"):
-        functions.load(data)
 
 
 @pytest.mark.slow

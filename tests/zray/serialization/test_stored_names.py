@@ -12,7 +12,6 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from tests.cluster.stored_data import FIRST_PYTHON, PYTHON, REFUSAL
 from tests.zray.serialization.code_table import runtime_with
 from zray.errors import SerializationError
 from zray.serialization import bindings, blob, script_catalog, sources, stored_code
@@ -154,10 +153,6 @@ def test_each_stored_format_is_bound_to_new_code(start, number):
     state, argument, code = pickle.loads(path.read_bytes())
     stored_code.provide(code)
     main, codec = start(EDITED)
-    if number == 1 and PYTHON != FIRST_PYTHON:  # That format has functions by value.
-        with pytest.raises(SerializationError, match=REFUSAL):
-            codec.decode(state)
-        return
     shop = codec.decode(state)
     assert (shop.step, prices(shop)) == (main.Shop().step, [5, 5])
     assert codec.loads(argument) is main.Step.PAID
