@@ -19,7 +19,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from itertools import pairwise
+from operator import itemgetter
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -37,6 +37,7 @@ _VERSION_SCOPES = re.compile(r"(<(list|set|dict)comp>|<locals>|<generic paramete
 _VARIABLE_LOADS = re.compile(r"LOAD_(FAST(?!_AND_CLEAR).*|DEREF)")
 _IMMEDIATE_LOADS = ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 """The argument of these instructions stands for a constant that `co_consts` lacks."""
+_CONSTANT_LOADS = ("LOAD_CONST", *_IMMEDIATE_LOADS)
 _CACHE = 0
 """The opcode that fills the space after an instruction."""
 
@@ -88,19 +89,30 @@ _Span = tuple[Any, ...]
 
 
 class _Argument(NamedTuple):
-    """The lowest byte of the argument of a stored instruction, and that of the next one."""
+    """The lowest byte of the argument of a stored instruction."""
 
     byte: int
-    next_byte: int
+    span: _Span
     code: StoredCode
+    following: list[_Argument]
+    """The next two. One of them has the second variable if this Python loads a pair."""
+
+    def is_index_of(self, name: str, index: int | None = None) -> bool:
+        """Return whether the byte, or else the given part of it, is the index of a variable."""
+        return name in self._variables()[self.byte if index is None else index :: 256]
+
+    def _variables(self) -> list[str]:
+        code = self.code
+        return [*dict.fromkeys((*code.co_varnames, *code.co_cellvars)), *code.co_freevars]
 
     def may_load(self, names: tuple[str, ...], *, has_pairs: bool) -> bool:
-        """Return whether the instruction may load a variable, or begin the load of two."""
-        code = self.code
-        variables = [*dict.fromkeys((*code.co_varnames, *code.co_cellvars)), *code.co_freevars]
-        is_pair = has_pairs and len(names) == 2
-        indices = divmod(self.byte, 16) if is_pair else (self.byte, self.next_byte)
-        return all(name in variables[at::256] for name, at in zip(names, indices, strict=False))
+        """Return whether the instruction may load a variable, or begin the load of a pair."""
+        if has_pairs and (len(names) == 2 or self.byte >= len(self._variables())):
+            return all(map(self.is_index_of, names, divmod(self.byte, 16)))
+        return self.is_index_of(names[0]) and all(map(self.span_of_second, names[1:]))
+
+    def span_of_second(self, name: str) -> _Span:
+        return next((each.span for each in self.following if each.is_index_of(name)), ())
 
 
 class CompiledText:
@@ -178,30 +190,46 @@ def _is_special(name: str) -> bool:
 
 
 def _has_body(code: CodeType, family: list[StoredCode], encoding: _Encoding) -> bool:
-    if _names_of([code]) != _names_of(family):
+    if _names_of([code]) != _names_of(family) or any(map(_is_function, family[1:])):
         return False
     arguments = _arguments_by_span(family, code.co_firstlineno - family[0].co_firstlineno)
     literals = _literals_of(each.co_consts for each in family)
     if {"any", "all"} & {*code.co_names}:  # The compiler inlines these calls of a generator.
         literals |= {"True", "False"}
-    own = [(each, _span_of(each.positions)) for each in dis.get_instructions(code)]
-    own = [(instruction, span) for instruction, span in own if span]
+    own = [
+        (each, span) for each in dis.get_instructions(code) if (span := _span_of(each.positions))
+    ]
     if not arguments:  # Python 3.12 keeps no position for a lambda that returns a constant.
         body = [each for each, _span in own if each.opname != "RETURN_VALUE"]
-        is_constant = len(body) == 1 and body[0].opname in ("LOAD_CONST", *_IMMEDIATE_LOADS)
-        return is_constant and _literals_of([body[0].argval, None]) == literals | {"None"}
+        constants = [each.argval for each in body if each.opname in _CONSTANT_LOADS]
+        return not own or (
+            constants == [each.argval for each in body]
+            and _literals_of([*constants, None]) == literals | {"None"}
+        )
     return _has_same_end(own, arguments) and all(
         _is_stored(instruction, arguments.get(span, []), literals, encoding)
         for instruction, span in own
     )
 
 
-def _has_same_end(own: list[tuple[dis.Instruction, _Span]], stored: Iterable[_Span]) -> bool:
-    own_end = max(((span[1], span[3]) for _instruction, span in own), default=(0, 0))
-    stored_end = max((span[1], span[3]) for span in stored)
-    # An instruction that loads two variables has only the position of the first.
-    lossy_lines = {span[1] for each, span in own if each.opname.count("_FAST") == 2}
-    return own_end == stored_end or (own_end < stored_end and stored_end[0] in lossy_lines)
+def _is_function(code: StoredCode) -> bool:
+    """Return False for the body of a class, and for a scope that only some versions have."""
+    is_own_scope = code.co_name == "__annotate__" or _VERSION_SCOPES.match(f"{code.co_name}.")
+    return bool(code.co_flags & inspect.CO_OPTIMIZED) and not is_own_scope
+
+
+def _has_same_end(
+    own: list[tuple[dis.Instruction, _Span]], arguments: dict[_Span, list[_Argument]]
+) -> bool:
+    spans = [span for _instruction, span in own]
+    for instruction, span in own:
+        if type(names := instruction.argval) is tuple and "_FAST" in instruction.opname:
+            # The instruction has only the position of its first variable.
+            spans += filter(
+                None, (each.span_of_second(names[1]) for each in arguments.get(span, ()))
+            )
+    end_of = itemgetter(1, 3)
+    return max(map(end_of, spans), default=None) == max(map(end_of, arguments))
 
 
 def _span_of(positions: Any) -> _Span:
@@ -216,10 +244,11 @@ def _arguments_by_span(family: list[StoredCode], moved_by: int) -> dict[_Span, l
         # Any code object can decode the table, whose format is the same from Python 3.11 on.
         table = _span_of.__code__.replace(co_linetable=code.co_linetable, co_firstlineno=first_line)
         units = zip(table.co_positions(), code.co_code[::2], code.co_code[1::2], strict=False)
-        instructions = [(_span_of(at), byte) for at, opcode, byte in units if opcode != _CACHE]
-        for (span, byte), (_next_span, next_byte) in pairwise([*instructions, ((), 0)]):
-            if span:
-                found.setdefault(span, []).append(_Argument(byte, next_byte, code))
+        stored = [_Argument(byte, _span_of(at), code, []) for at, op, byte in units if op != _CACHE]
+        for index, argument in enumerate(stored):
+            argument.following.extend(stored[index + 1 : index + 3])
+            if argument.span:
+                found.setdefault(argument.span, []).append(argument)
     return found
 
 
@@ -247,17 +276,18 @@ def _is_stored(
     raw = {each.byte for each in arguments}
     if opname in _IMMEDIATE_LOADS and encoding.has_immediates and instruction.arg in raw:
         return True
-    if opname == "LOAD_CONST" or opname in _IMMEDIATE_LOADS:
+    if opname in _CONSTANT_LOADS:
         return _literals_of([operand]) <= literals
     if opname == "BINARY_OP":  # A subscript had an instruction of its own before Python 3.14.
         return instruction.arg in raw or (instruction.argrepr == "[]" and bool(raw))
     if opname == "COMPARE_OP":
         return dis.cmp_op.index(operand) in {byte >> encoding.comparison_shift for byte in raw}
-    if not arguments or (type(operand) is str and _is_special(operand)):
+    if type(operand) is str and _is_special(operand):
         return True
     if _VARIABLE_LOADS.fullmatch(opname):
         names: Any = operand if type(operand) is tuple else (operand,)
-        return any(each.may_load(names, has_pairs=encoding.has_pairs) for each in arguments)
+        loads = [each.may_load(names, has_pairs=encoding.has_pairs) for each in arguments]
+        return any(loads) or not loads
     shift = {"LOAD_GLOBAL": 1, "LOAD_ATTR": encoding.attribute_shift, "STORE_ATTR": 0}.get(opname)
     return shift is None or any(
         operand in each.code.co_names[each.byte >> shift :: 256 >> shift] for each in arguments

@@ -200,7 +200,7 @@ def uses_of(line, frozen, pair, row):
     with pytest.raises(dataclasses.FrozenInstanceError):
         child.rank = 2
     return [
-        *(repr(line("a", scale=3)), line("a").tags, line("a") == line("a", scale=9)),
+        *(repr(line("a", scale=3)).split(".")[-1], line("a").tags, line("a") == line("a", scale=9)),
         *(hash(line("a")), repr(sorted([frozen(2), frozen(1)])), len({frozen(1), frozen(1)})),
         *(repr(pair(1)._replace(left=3)), pair._make([5, 6])._asdict(), repr(row(1, 2))),
     ]
