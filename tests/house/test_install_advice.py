@@ -19,10 +19,10 @@ SUFFIXES = (".py", ".md", ".sh", ".yaml", ".service", ".html", ".js")
     [
         ("pip install zray", True),
         ("uv pip install -U 'zray==0.2'", True),
-        ("needs `zray[page]`", True),
-        ("pip install '.[page]' /tmp/zray", False),
+        ("needs `zray[dashboard]`", True),
+        ("pip install '.[dashboard]' /tmp/zray", False),
         ("pip install zray-*.whl", False),
-        ("pip install 'zray[page] @ git+URL'", False),
+        ("pip install 'zray[dashboard] @ git+URL'", False),
     ],
 )
 def test_the_pattern_distinguishes_a_name_from_a_path(text, is_by_name):

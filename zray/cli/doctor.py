@@ -33,19 +33,19 @@ from zray.launch import config, node_address
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 _PACKAGES = {
-    "pyzmq": (27, 3),
-    "greenlet": (3, 3),
-    "lmdb": (3, 0),
-    "msgpack": (1, 1),
-    "msgspec": (0, 23),
-    "cloudpickle": (3, 1),
-    "cryptography": (46, 0),
-    "numpy": (1, 26),
-    "pathspec": (1, 0),
-    "psutil": (6, 0),
+    "pyzmq": (27, 3, 0),
+    "greenlet": (3, 5, 6),
+    "lmdb": (3, 1, 0),
+    "msgpack": (1, 2, 4),
+    "msgspec": (0, 23, 0),
+    "cloudpickle": (3, 1, 3),
+    "cryptography": (51, 0, 1),
+    "numpy": (2, 5, 5),
+    "pathspec": (1, 1, 1),
+    "psutil": (7, 2, 2),
     "typer": (0, 37, 1),
-    "rich": (13, 9),
-    "xxhash": (3, 5),
+    "rich": (15, 0, 0),
+    "xxhash": (4, 1, 0),
 }
 _DESCRIPTORS_MIN = 4096
 _PROCESSES_MIN = 1024
