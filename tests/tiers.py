@@ -6,9 +6,10 @@
     quick       It stays in `scripts/test`, whatever else makes it slow. This is for one short test
                 of each feature. Any other fast test fails if it starts a node.
     mandatory   CI runs it every time, although CI only samples the slow tests.
+    model       It is a simulation or a model check. Each run of CI has a seeded share of those.
     introspection
-                It tests code that reads bytecode, frames or private state, so CI runs it every time
-                on two versions of Python. INTROSPECTION gives this marker, and so may a file.
+                It tests code that reads bytecode, frames or private state, so it must pass before
+                zray supports a later Python. INTROSPECTION gives this marker, and so may a file.
     no_retry    CI never tries it again, because an oracle has judged its result.
     long        Only `--long` runs it. It may start nodes.
 
@@ -21,7 +22,8 @@ from collections.abc import Iterable, Iterator
 import pytest
 
 _SLOW = ("tests/house/", "tests/sim/", "tests/whitebox/")
-_MANDATORY = ("tests/house/", "tests/property/", "tests/sim/", "tests/typing/")
+_MANDATORY = ("tests/house/", "tests/typing/")
+_MODELS = ("tests/property/", "tests/sim/")
 _NO_RETRY = ("tests/chaos/", "tests/differential/", "tests/property/", "tests/sim/")
 
 _INTERRUPTS = ["whitebox/cluster/test_interrupted.py"]
@@ -158,7 +160,9 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
     if is_state_machine(item):
         yield "sweep"
     is_simulated = is_state_machine(item) or item.get_closest_marker("sim") is not None
-    if is_simulated or item.nodeid.startswith(_MANDATORY):
+    if is_simulated or item.nodeid.startswith(_MODELS):
+        yield "model"
+    if item.nodeid.startswith(_MANDATORY):
         yield "mandatory"
     if item.nodeid.startswith(_INTROSPECTION):
         yield "introspection"

@@ -19,37 +19,31 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from scripts.lib.lower_bounds import lower_bounds
-
 ROOT = Path(__file__).parents[2]
 PROGRAMS = ROOT / "tests/smoke/programs"
 _DEVELOPMENT_EXTRAS = {"dev", "test"}
 _NOBODY = 65534
 _TIMEOUT_S = 300
 _AT_ONCE = 2
+_CONDA_PYTHON = f"python={(ROOT / '.python-version').read_text().strip()}"
 
 
 @dataclass(frozen=True)
 class Platform:
-    """One way to install and run zray; by default with the system's Python, as the current user."""
+    """One way to install and run zray; by default with this interpreter, as the current user."""
 
     name: str
     conda_packages: tuple[str, ...] = ()
     folder: str = "project"
     is_free_threaded: bool = False
     is_unprivileged: bool = False
-    has_oldest_releases: bool = False
 
 
 PLATFORMS = (
-    Platform("3.12", ("python=3.12",)),
-    Platform("3.13", ("python=3.13",)),
-    Platform("3.14", ("python=3.14",)),
-    Platform("3.15", ("python=3.15",)),
-    Platform("3.14t", ("python=3.14", "python-freethreading"), is_free_threaded=True),
-    Platform("non-root", is_unprivileged=True),
+    # Another user may be unable to run this interpreter. conda-forge's also lacks system calls.
+    Platform("non-root", (_CONDA_PYTHON,), is_unprivileged=True),
+    Platform("free-threaded", (_CONDA_PYTHON, "python-freethreading"), is_free_threaded=True),
     Platform("odd-path", folder="my prójekt 世界"),
-    Platform("oldest", has_oldest_releases=True),
 )
 
 
@@ -98,18 +92,9 @@ def build_wheel(folder: Path) -> Path:
     return next(folder.glob("*.whl"))
 
 
-def system_python() -> str:
-    """Return an interpreter that every user can run, unless the system's is old or incomplete."""
-    try:
-        run(["/usr/bin/python3", "-c", "import ensurepip, tomllib"])  # tomllib came with 3.11.
-    except StepError:
-        return sys.executable
-    return "/usr/bin/python3"
-
-
 def install(platform: Platform, folder: Path, wheel: Path) -> Path:
     """Make the platform's virtual environment, and return its interpreter."""
-    base: str | Path = system_python()
+    base: str | Path = sys.executable
     if platform.conda_packages:
         base = folder / "conda/bin/python"
         create = ["micromamba", "create", "--yes", "--override-channels", "-c", "conda-forge"]
@@ -117,9 +102,6 @@ def install(platform: Platform, folder: Path, wheel: Path) -> Path:
     run([base, "-m", "venv", folder / "venv"])
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     constraints = ROOT / "scripts/lib/versions.txt"
-    if platform.has_oldest_releases:
-        constraints = folder / "oldest.txt"
-        constraints.write_text("\n".join(lower_bounds(project)))
     extras = ",".join(project["project"]["optional-dependencies"].keys() - _DEVELOPMENT_EXTRAS)
     python = folder / "venv/bin/python"
     # Compiling all of the libraries would take most of the time, so Python does it on import.

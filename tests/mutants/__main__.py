@@ -6,7 +6,6 @@ import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
 from pathlib import Path
 
 from tests.mutants.fault import Fault
@@ -24,15 +23,6 @@ class InvalidMutantError(Exception):
     """The mutant does not match the code, or its test cannot run."""
 
 
-@cache
-def interpreter(version: str) -> str:
-    """Return the interpreter of a version of Python, whose environment is created if necessary."""
-    if version in ("", "{}.{}".format(*sys.version_info)):
-        return sys.executable
-    subprocess.run([ROOT / "scripts/test", "--python", version, "--version"], check=True)
-    return str(ROOT / f".venv-{version}/bin/python")
-
-
 def is_killed(fault: Fault, tree: Path) -> bool:
     """Inject one bug into the copy, run its test, and restore the file."""
     file = tree / fault.file
@@ -40,7 +30,7 @@ def is_killed(fault: Fault, tree: Path) -> bool:
     if whole.count(fault.before) != 1:
         raise InvalidMutantError(f"{fault.file} does not contain the snippet exactly once")
     file.write_text(whole.replace(fault.before, fault.after))
-    command = [interpreter(fault.python), "-m", "pytest", "-q", "-x", "--long", *fault.test.split()]
+    command = [sys.executable, "-m", "pytest", "-q", "-x", "--long", *fault.test.split()]
     environment = {**os.environ, "PYTHONPATH": str(tree)}
     try:
         done = subprocess.run(

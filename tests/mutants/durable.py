@@ -207,7 +207,6 @@ DURABLE = (
         "journaled.call_form is not None",
         "False",
         "tests/multinode/test_release_0_2.py -k calls_to_keys",
-        python="3.11",
     ),
     Fault(
         "keys: a call leaves before its sender commits",

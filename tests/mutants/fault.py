@@ -12,5 +12,3 @@ class Fault(NamedTuple):
     after: str
     test: str
     """The test's pytest node id."""
-    python: str = ""
-    """The version of Python that must run the test, if it has a fixture with bytecode."""

@@ -65,7 +65,6 @@ PLAIN_PYTHON = (
         "not logged.keeps_gaussian",
         "False",
         "tests/cluster/test_stored_generators.py -k fixture",
-        python="3.11",
     ),
     Fault(
         "plain-python: a stored timer ignores a suspend",

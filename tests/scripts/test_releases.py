@@ -1,8 +1,9 @@
-"""Tests which dependency versions scripts/lib/environment.sh installs.
+"""Tests which Python and which dependency versions scripts/lib/environment.sh installs.
 
 A fake interpreter records the pip commands. The files that name versions must also agree.
 """
 
+import shutil
 import subprocess
 import tomllib
 from pathlib import Path
@@ -10,7 +11,6 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from scripts.lib.lower_bounds import lower_bounds
 from tests.house.sources import ROOT
 from zray.cli import doctor
 
@@ -22,15 +22,20 @@ case "$*" in
   "-m pip install "*) echo "${*:4}" >>"$NOTES" ;;
 esac
 """
+OLD_INTERPRETER = "#!/bin/sh\nexit 1\n"
 MICROMAMBA = """#!/bin/bash
-echo "micromamba ${@: -1}" >>"$NOTES"
+echo "micromamba ${*:4:3} ${@: -1}" >>"$NOTES"
 mkdir -p "${@: -2:1}/bin"
-cp "$(dirname "$0")/python3" "${@: -2:1}/bin/python"
+cp "$(dirname "$0")/download" "${@: -2:1}/bin/python"
+ln -s python "${@: -2:1}/bin/node"
 """
-
-
-def _numbers(release: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in release.split("."))
+UV = """#!/bin/bash
+[ "$1" = venv ] || exit 1
+echo "uv ${@: -2:1}" >>"$NOTES"
+"$(dirname "$0")/download" -m venv "${@: -1}"
+"""
+TOOLS = ("bash", "cat", "cksum", "cp", "dirname", "id", "ln", "mkdir", "rm", "timeout")
+"""The only real programs on PATH, so that no test finds this machine's Python or installers."""
 
 
 def _project() -> dict[str, dict[str, list[str]]]:
@@ -47,12 +52,14 @@ class Tree:
         self.versions.parent.mkdir(parents=True)
         (self.root / "pyproject.toml").write_text("[project]\n")
         self.versions.write_text("numpy==2.4\n")
-        environment = (ROOT / LIBRARY / "environment.sh").read_text(encoding="utf-8")
-        (self.versions.parent / "environment.sh").write_text(environment)
-        # A uv that always fails makes the script fall back to pip.
-        self.add_program("uv", "#!/bin/sh\nexit 1\n")
+        shutil.copy(ROOT / ".python-version", self.root)
+        for name in ("environment.sh", "full_environment.sh"):
+            shutil.copy(ROOT / LIBRARY / name, self.root / LIBRARY)
+        for name in TOOLS:
+            (folder / name).symlink_to(shutil.which(name))
         self.add_program("python3", INTERPRETER)
-        self.path = f"{folder}:/usr/bin:/bin"
+        self.add_program("download", INTERPRETER)
+        self.path = str(folder)
 
     def add_program(self, name: str, text: str) -> None:
         (path := self.root.parent / name).write_text(text)
@@ -91,7 +98,7 @@ def test_an_environment_installs_the_pinned_versions_once_and_again_when_they_ch
 def test_the_newest_versions_are_upgraded_on_every_run_in_a_separate_environment(tree: Tree):
     tree.installs("ensure_environment test")
     for _ in range(2):
-        _, extras = tree.installs("use_releases newest; ensure_environment test")
+        _, extras = tree.installs("use_newest_releases; ensure_environment test")
         assert "--upgrade-strategy eager --upgrade" in extras
         assert "--constraint" not in extras
     assert (tree.root / ".venv-newest").is_dir()
@@ -112,80 +119,76 @@ def test_an_unusable_requested_python_is_an_error_without_fallback(tree: Tree):
     assert b"ZRAY_PYTHON=/no/such/python" in refused.value.stderr
 
 
-def test_another_version_is_installed_once_and_leaves_the_default_environment_alone(tree: Tree):
+@pytest.mark.parametrize(
+    ("name", "program", "fetched"),
+    [
+        ("uv", UV, "uv 3.15"),
+        ("micromamba", MICROMAMBA, "micromamba --override-channels -c conda-forge python=3.15"),
+    ],
+    ids=["uv", "micromamba"],
+)
+def test_an_installer_fetches_a_missing_python_once(tree: Tree, name, program, fetched):
+    tree.add_program("python3", OLD_INTERPRETER)
+    tree.add_program(name, program)
+    first, _build, extras = tree.installs("ensure_environment demo")
+    assert (first, extras.split()[-1]) == (fetched, ".[demo]")
+    assert tree.installs("ensure_environment demo") == []
+
+
+def test_micromamba_fetches_python_if_uv_cannot(tree: Tree):
+    tree.add_program("python3", OLD_INTERPRETER)
+    tree.add_program("uv", "#!/bin/sh\nexit 1\n")
     tree.add_program("micromamba", MICROMAMBA)
-    named = {"ZRAY_PYTHON": str(tree.root.parent / "python3")}
-    tree.installs("ensure_environment test", **named)
-    nested = f"bash -c 'source {LIBRARY}/environment.sh; ensure_environment test'"
-    commands = f"use_python 3.99; ensure_environment test; {nested}"
-    conda, _build, extras = tree.installs(commands, **named)
-    assert (conda, extras.split()[-1]) == ("micromamba python=3.99", ".[test]")
-    assert (tree.root / ".venv-3.99/.zray-test").exists()
-    assert tree.installs(commands, **named) == []
+    assert tree.installs("ensure_environment test")[0].endswith(" python=3.15")
 
 
-def test_without_micromamba_another_version_comes_from_the_path(tree: Tree):
-    # The system's directories may have micromamba.
-    hidden = 'command() { [ "$2" != micromamba ] && builtin command "$@"; }'
-    commands = f"{hidden}; use_python 3.99; ensure_environment test"
+@pytest.mark.parametrize("script", ["demo", "test"])
+def test_without_python_and_installers_a_command_of_the_readme_prints_one_line(tree: Tree, script):
+    tree.add_program("python3", OLD_INTERPRETER)
+    shutil.copy(ROOT / "scripts" / script, tree.root / "scripts")
     with pytest.raises(subprocess.CalledProcessError) as refused:
-        tree.installs(commands)
-    assert b"needs micromamba or python3.99 on PATH" in refused.value.stderr
-    tree.add_program("python3.99", INTERPRETER)
-    assert len(tree.installs(commands)) == 2
+        tree.installs(f"scripts/{script}")
+    (line,) = (refused.value.stdout + refused.value.stderr).splitlines()
+    assert line.startswith(b"error: zray needs Python 3.15: ")
 
 
-def full_installation(tree: Tree) -> str:
-    """Return the commands that install for 3.98, which .venv has, and for 3.99."""
-    script = "full_environment.sh"
-    (tree.root / LIBRARY / script).write_text((ROOT / LIBRARY / script).read_text("utf-8"))
-    cases = '  "-c "*print*) echo 3.98 ;;\n  *torch==*) echo "$0" >>"$NOTES"; [[ $0 != $FAILS ]] ;;'
-    tree.add_program("python3", INTERPRETER.replace(" in\n", f" in\n{cases}\n"))
+def test_an_environment_of_an_older_python_is_recreated_with_the_python_on_the_path(tree: Tree):
     tree.add_program("micromamba", MICROMAMBA)
-    for name in ("apt-get", "npm"):
-        tree.add_program(name, "#!/bin/sh\n")
-    return f"source {LIBRARY}/{script}; ensure_full_environments 3.98 3.99; true"
+    first = tree.installs("ensure_environment test")
+    (tree.root / ".venv/bin/python").write_text(OLD_INTERPRETER)
+    assert tree.installs("ensure_environment test") == first
+    assert len(first) == 2, "micromamba has fetched a Python although PATH has one"
 
 
-def test_each_version_of_the_suite_gets_pytorch_once(tree: Tree):
-    with_torch = [
-        line for line in tree.installs(full_installation(tree), FAILS="") if line[0] == "/"
-    ]
-    assert sorted(Path(line).parts[-3] for line in with_torch) == [".venv", ".venv-3.99"]
+FULL_INSTALLATION = f"source {LIBRARY}/full_environment.sh; ensure_full_environment"
 
 
-@pytest.mark.parametrize("folder", [".venv", ".venv-3.99"])
-def test_a_failed_installation_into_either_environment_stops_the_script(tree: Tree, folder: str):
+@pytest.mark.parametrize("is_old", [False, True])
+def test_the_full_environment_fetches_node_js_once_if_the_path_has_an_old_one(tree: Tree, is_old):
+    tree.add_program("micromamba", MICROMAMBA)
+    tree.add_program("node", f"#!/bin/sh\nexit {int(is_old)}\n")
+    tree.add_program("npm", '#!/bin/sh\necho "npm with $(command -v node)" >>"$NOTES"\n')
+    notes = tree.installs(FULL_INSTALLATION) + tree.installs(FULL_INSTALLATION)
+    folder = tree.root / ".venv-conda/nodejs/bin" if is_old else tree.root.parent
+    assert notes.count(f"npm with {folder}/node") == 2
+    assert sum(line.endswith(" nodejs=26") for line in notes) == is_old
+
+
+def test_a_failed_installation_of_pytorch_stops_the_script(tree: Tree):
+    tree.add_program("python3", INTERPRETER.replace(" in\n", " in\n  *torch==*) exit 1 ;;\n"))
     with pytest.raises(subprocess.CalledProcessError) as failed:
-        tree.installs(full_installation(tree), FAILS=f"*/{folder}/bin/python")
-    assert f"could not be installed into {folder},".encode() in failed.value.stderr
+        tree.installs(f"{FULL_INSTALLATION}; true")
+    assert b"could not be installed into .venv," in failed.value.stderr
 
 
-@pytest.mark.parametrize("version", ["", "3.10", "3", "3.14.1", "--all", "3.14/../.."])
-def test_only_a_minor_version_names_an_environment(tree: Tree, version: str):
-    with pytest.raises(subprocess.CalledProcessError) as refused:
-        tree.installs(f"use_python '{version}'")
-    assert b"needs a version from 3.11 on" in refused.value.stderr
-
-
-@pytest.mark.parametrize("minor", range(11, 16))
-def test_the_pinned_versions_cover_and_satisfy_all_lower_bounds(minor: int):
-    text = (ROOT / LIBRARY / "versions.txt").read_text(encoding="utf-8")
-    python = {"python_full_version": f"3.{minor}.0"}
-    pins = [Requirement(line) for line in text.splitlines() if line[0] != "#"]
-    pins = [pin for pin in pins if pin.marker is None or pin.marker.evaluate(python)]
-    written = {pin.name: str(pin.specifier).removeprefix("==") for pin in pins}
-    assert len(written) == len(pins), "a package has two pins"
-    for bound in lower_bounds(_project()):
-        name, release = bound.split("==")
-        assert _numbers(written[name.lower()]) >= _numbers(release), name
-
-
-def test_a_requirement_without_a_lower_bound_is_refused():
+def test_each_lower_bound_is_the_pinned_release():
+    lines = (ROOT / LIBRARY / "versions.txt").read_text(encoding="utf-8").splitlines()
+    pins = dict(line.split("==") for line in lines if line[0] != "#")
     project = _project()
-    project["project"]["dependencies"].append("attrs<30")
-    with pytest.raises(ValueError, match="attrs<30"):
-        lower_bounds(project)
+    groups = [project["build-system"]["requires"], project["project"]["dependencies"]]
+    groups += project["project"]["optional-dependencies"].values()
+    requirements = [Requirement(each) for group in groups for each in group]
+    assert [str(each) for each in requirements if each.specifier != f">={pins[each.name]}"] == []
 
 
 def test_the_doctors_minimum_versions_match_pyproject():

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from scripts.lib.runner import checkout, progress
-from scripts.lib.runner.process import OWN_PYTHON, has_namespaces
+from scripts.lib.runner.process import has_namespaces
 from tests.leaks import command_of
 from tests.waiting import wait_until
 
@@ -53,7 +53,7 @@ class Project:
             self.write(f"scripts/{name}", f"#!/bin/sh\necho {name} >>build/runs\n").chmod(0o755)
         (root / "scripts/lib").symlink_to(ROOT / "scripts/lib")
         shared = (path.relative_to(ROOT) for path in ROOT.glob("tests/*.py"))
-        for name in ("pyproject.toml", "tests/house/sources.py", *shared):
+        for name in ("pyproject.toml", ".python-version", "tests/house/sources.py", *shared):
             self.write(name, (ROOT / name).read_text())
         self.git("init")
         self.commit("2020-01-01T00:00")
@@ -65,13 +65,6 @@ class Project:
 
     def add(self, folder, text):
         self.write(f"tests/{folder}/test_it.py", HEADER + textwrap.dedent(text))
-
-    def add_python(self, version):
-        """Imitate the environment of another version, which tells the tests its name."""
-        interpreter = f'#!/bin/sh\nVERSION={version} exec "{sys.executable}" "$@"\n'
-        self.write(f".venv-{version}/bin/python", interpreter).chmod(0o755)
-        collect = 'if [ "$1" = --python ]; then exec ".venv-$2/bin/python" -m pytest "${@:3}"; fi'
-        self.write("scripts/test", f"#!/bin/bash\n{collect}\necho test >>build/runs\n")
 
     def git(self, *words, **variables):
         command = ["git", "-c", "user.name=zray", "-c", "user.email=", *words]
@@ -137,13 +130,13 @@ def test_a_test_whose_id_changes_is_not_dropped(project):
 @pytest.mark.mandatory
 def test_ci_reports_a_flake_with_its_first_failure_and_counts_what_it_has_left_out(project):
     project.add("one", "def test_it(): flake('a')\n@pytest.mark.slow\ndef test_late(): count('b')")
-    project.add("sim", "@pytest.mark.slow\ndef test_it(): count('sim')")
+    project.add("house", "def test_it(): count('house')")
     output = project.run("ci", "--minutes=0", status=0)
     assert "the first try of a" in output.partition("FLAKY tests/one/test_it.py::test_it")[2]
-    assert project.runs() == {"a": 3, "sim": 1, "check": 1, "test": 1}
+    assert project.runs() == {"a": 3, "house": 1, "check": 1}
     assert output.splitlines()[-2:] == [
-        "1 of 5 tests were left out; the run reached 80.0%.",
-        "4 passed, 0 failed, 0 skipped",
+        "2 of 5 tests were left out; the run reached 60.0%.",
+        "3 passed, 0 failed, 0 skipped",
     ]
 
 
@@ -151,7 +144,7 @@ def test_ci_reports_a_flake_with_its_first_failure_and_counts_what_it_has_left_o
 def test_ci_retries_no_oracle_invariant_unit_test_or_static_check(project):
     project.write("scripts/check", "#!/bin/sh\necho check >>build/runs; exit 2")
     for folder in ("sim", "property", "differential"):
-        project.add(folder, f"def test_it(): flake({folder!r})")
+        project.add(folder, f"@pytest.mark.quick\ndef test_it(): flake({folder!r})")
     tests = """
         def test_unit(): assert count("unit") > 1
 
@@ -184,57 +177,8 @@ def test_ci_retries_no_oracle_invariant_unit_test_or_static_check(project):
         def test_innocent(shared): count("innocent")
     """
     project.add("one", tests)
-    assert project.run("ci", "--minutes=0", status=1).endswith("\n2 passed, 9 failed, 0 skipped\n")
+    assert project.run("ci", "--minutes=0", status=1).endswith("\n1 passed, 9 failed, 0 skipped\n")
     assert set(project.runs().values()) == {1}
-
-
-ON_VERSIONS = """
-    VERSION = os.environ.get("VERSION", "own")
-
-    @pytest.mark.parametrize("version", [VERSION])
-    def test_fast(version): flake(f"fast-{version}") if version == "3.98" else count("fast")
-
-    @pytest.mark.slow
-    @pytest.mark.introspection
-    def test_frames(): assert count(f"frames-{VERSION}") and VERSION != "3.99"
-
-    @pytest.mark.slow
-    def test_rest(): count("rest")
-"""
-
-
-@pytest.mark.mandatory
-def test_ci_collects_runs_and_retries_a_test_in_the_environment_of_its_version(project):
-    project.add_python("3.98")
-    project.add("one", ON_VERSIONS)
-    output = project.run("ci", "--suite-on", OWN_PYTHON, "3.98", status=0)
-    assert "FLAKY tests/one/test_it.py::test_fast[3.98] --python 3.98\n" in output
-    once = dict.fromkeys(["check", "test", "fast", "frames-own", "frames-3.98", "rest"], 1)
-    assert project.runs() == once | {"fast-3.98": 3}
-    assert output.endswith("\n7 passed, 0 failed, 0 skipped\n")
-
-
-def test_all_continues_with_the_results_of_each_version(project):
-    project.add_python("3.99")
-    project.add("one", ON_VERSIONS)
-    project.add("other", "def test_it(): count('waits') > 1 or time.sleep(500)")
-    arguments, stored = ("all", "--introspection-on", "3.99"), project.root / progress.PATHS["all"]
-    process = project.start(*arguments)
-    names = ('::test_frames"', '::test_frames --python 3.99"')
-    wait_until(lambda: stored.exists() and all(each in stored.read_text() for each in names), END_S)
-    wait_until(lambda: project.runs()["waits"], END_S)
-    process.send_signal(signal.SIGINT)
-    ended(process, 2)
-    failed = [line for line in project.run(*arguments, status=1).split("\n") if "FAILED" in line]
-    assert failed[-1] == "FAILED tests/one/test_it.py::test_frames --python 3.99"
-    assert (project.runs()["frames-own"], project.runs()["frames-3.99"]) == (1, 1)
-
-
-def test_a_version_that_cannot_be_installed_stops_the_run(project):
-    project.write("scripts/test", "#!/bin/sh\necho no such version; exit 2")
-    project.add("one", "def test_it(): pass")
-    output = project.run("all", "--introspection-on", "3.99", status=3)
-    assert "on Python 3.99:\nno such version" in output
 
 
 def test_a_lasting_failure_in_a_changed_file_fails_ci(project):
@@ -265,6 +209,29 @@ def test_a_running_part_starts_no_test_after_the_deadline(project, teardown_fail
     output = project.run("ci", status=int(teardown_fails))
     assert f"{2 - teardown_fails} of 5 tests were left out" in output
     assert project.runs() == {"first": 1, "check": 1, "test": 1}
+
+
+def test_ci_stops_an_optional_test_that_outlasts_the_time_limit(project):
+    tests = """
+        @pytest.mark.slow
+        def test_it():
+            try:
+                count("waits")
+                time.sleep(500)
+            finally:
+                count("cleaned")
+    """
+    project.add("one", tests)
+    # The runner's clock advances by an hour once the test has started.
+    clock = """
+        import pathlib, sys, time
+        if "scripts.lib.runner" in sys.orig_argv:
+            has_started = lambda: "waits" in pathlib.Path("build/runs").read_text()
+            time.monotonic = lambda now=time.monotonic: now() + 3600 * has_started()
+    """
+    project.write("scripts/__init__.py", textwrap.dedent(clock))
+    assert "tests/one/test_it.py was stopped at the time limit" in project.run("ci", status=0)
+    assert project.runs()["cleaned"] == 1
 
 
 @pytest.mark.parametrize("is_edited", [False, True])

@@ -2,7 +2,6 @@
 
 import re
 from collections import Counter
-from dataclasses import replace
 
 import pytest
 
@@ -30,32 +29,8 @@ def cases(parts, stage=None):
     return [str(each) for part in parts for each in part.cases if stage in (None, part.stage)]
 
 
-def ci(commit="a", changed=(), selectors=()):
-    sample = plan.sample_of(commit, PLATFORMS, suite_on=["3.11"], introspection_on=[])
-    return plan.ci_tier({"3.11": TESTS}, sample, changed=changed, selectors=selectors)
-
-
-INTROSPECTION = [
-    case("zray/test_frames.py::test_fast", "introspection"),
-    case("differential/test_frames.py::test_slow", "slow", "introspection"),
-]
-
-
-def collected_on(version):
-    return [replace(each, python=version) for each in TESTS + INTROSPECTION]
-
-
-def ci_on_versions(commit):
-    sample = plan.sample_of(
-        commit, ["odd", "3.15"], suite_on=["3.11", "3.14"], introspection_on=["3.15"]
-    )
-    tests = {version: collected_on(version) for version in sample.pythons}
-    return sample, plan.ci_tier(tests, sample, changed=[TESTS[5].file], selectors=[])
-
-
-def names_on(version, parts, stage=None):
-    chosen = (each for part in parts for each in part.cases if stage in (None, part.stage))
-    return sorted(str(replace(each, python="")) for each in chosen if each.python == version)
+def ci(commit="a", changed=(), selectors=(), tests=TESTS):
+    return plan.ci_tier(tests, PLATFORMS, commit=commit, changed=changed, selectors=selectors)
 
 
 def test_the_fast_tier_has_the_quick_tests_and_no_other_slow_ones():
@@ -80,7 +55,8 @@ def test_ci_runs_the_mandatory_tests_then_the_changed_files_then_the_tests_of_mu
     parts = ci(changed=changed, selectors=[changed[0], "tests/cluster/test_7.py::test_b"])
     stages = [part.stage for part in parts]
     assert stages == sorted(stages, key=list(Stage).index)
-    static, platform, *tests = cases(parts, Stage.MANDATORY)
+    static, *tests = cases(parts, Stage.MANDATORY)
+    (platform,) = cases(parts, Stage.PLATFORM)
     assert (static, platform.split()[1]) == ("scripts/check --static", "--platforms")
     assert tests == [each.name for each in (*TESTS[:2], TESTS[-1])]
     assert cases(parts, Stage.CHANGED) == [f"{f}::test_{w}" for f in changed[::2] for w in "ab"]
@@ -90,46 +66,29 @@ def test_ci_runs_the_mandatory_tests_then_the_changed_files_then_the_tests_of_mu
 def test_the_commit_decides_the_platform_and_the_order():
     assert ci("a") == ci("a")
     plans = [ci(str(commit)) for commit in range(300)]
-    assert {cases(parts)[1].split()[-1] for parts in plans} == set(PLATFORMS)
+    assert {cases(parts, Stage.PLATFORM)[0].split()[-1] for parts in plans} == set(PLATFORMS)
     first_files = {cases(parts, Stage.OTHERS)[0].partition("::")[0] for parts in plans}
     assert first_files == {each.file for each in TESTS}
 
 
-def test_the_commit_chooses_the_version_independently_of_the_platform():
-    samples = [ci_on_versions(str(commit))[0] for commit in range(100)]
-    assert {(each.platform, each.pythons) for each in samples} == {
-        ("odd", ("3.11", "3.14")),
-        ("odd", ("3.14", "3.11")),
-        ("3.15", ("3.11", "3.14", "3.15")),
-        ("3.15", ("3.14", "3.11", "3.15")),
-    }
+def test_the_commit_chooses_a_sixteenth_of_the_model_checks_for_the_mandatory_stage():
+    models = [case(f"sim/test_it.py::test_{n}", "slow", "model") for n in range(32)]
+    shares = [cases(ci(str(commit), tests=models), Stage.MANDATORY)[1:] for commit in range(200)]
+    assert {len(share) for share in shares} == {2}
+    assert {name for share in shares for name in share} == {each.name for each in models}
 
 
-@pytest.mark.parametrize("commit", "abcdefgh")
-def test_ci_runs_the_fast_and_introspection_tests_on_both_versions_and_the_rest_on_one(commit):
-    sample, parts = ci_on_versions(commit)
-    (other,) = sample.others
-    on_both = sorted(each.name for each in TESTS[:2] + INTROSPECTION)
-    assert names_on(other, parts) == names_on(other, parts, Stage.MANDATORY) == on_both
-    assert names_on(sample.main, parts, Stage.MANDATORY) == sorted([*on_both, TESTS[-1].name])
-    everything = plan.all_tier(collected_on(sample.main), [])
-    assert names_on(sample.main, parts) == names_on(sample.main, everything)
-    on_platform = sorted(each.name for each in INTROSPECTION) * (sample.platform == "3.15")
-    assert names_on("3.15", parts) == names_on("3.15", parts, Stage.PLATFORM) == on_platform
-    commands = ["scripts/check --static", f"scripts/test --platforms {sample.platform}"]
-    assert names_on("", parts) == commands
-
-
-def test_all_runs_only_the_introspection_tests_on_the_version_of_a_platform():
-    parts = plan.all_tier(TESTS, PLATFORMS, collected_on("3.15"))
-    assert names_on("3.15", parts) == sorted(each.name for each in INTROSPECTION)
-    assert names_on("", parts) == names_on("", plan.all_tier(TESTS, PLATFORMS))
+def test_the_introspection_tier_has_the_fast_and_the_slow_tests_with_that_marker():
+    marked = [
+        case("differential/test_frames.py::test_slow", "slow", "introspection"),
+        case("zray/test_frames.py::test_fast", "introspection"),
+    ]
+    assert cases(plan.introspection_tier(TESTS + marked)) == [each.name for each in marked]
 
 
 def test_the_cases_of_a_part_agree_in_how_they_run():
-    for part in ci_on_versions("a")[1]:
-        kinds = {(c.folder, c.limits, c.python, "network" in c.markers) for c in part.cases}
-        assert len(kinds) == 1
+    for part in ci():
+        assert len({(c.folder, c.limits, "network" in c.markers) for c in part.cases}) == 1
 
 
 def test_the_long_tier_has_long_tests_sweeps_and_more_tiny_limits():

@@ -6,7 +6,15 @@ from collections import Counter
 import pytest
 
 from scripts.lib.runner.plan import Case, Part, Stage
-from scripts.lib.runner.schedule import AT_ONCE, FAILED, INTERRUPTED, PASSED, Result, Schedule
+from scripts.lib.runner.schedule import (
+    AT_ONCE,
+    FAILED,
+    GRACE_S,
+    INTERRUPTED,
+    PASSED,
+    Result,
+    Schedule,
+)
 
 RESULTS = {
     ".": Result("passed"),
@@ -83,6 +91,20 @@ def test_a_retry_goes_before_the_optional_tests_that_have_not_started():
     schedule = Schedule([Part((A,)), Part((B,), Stage.OTHERS)], flakes_max=1)
     schedule.on_ended(schedule.start_next(0), {A: RESULTS["f"]}, is_complete=True)
     assert schedule.start_next(1) == Part((A,), is_retry=True)
+
+
+def test_only_an_optional_part_is_overdue_and_only_after_the_grace_period():
+    schedule, optional = Schedule([], deadline=10), Part((B,), Stage.OTHERS)
+    assert not schedule.is_overdue(optional, 9 + GRACE_S)
+    assert schedule.is_overdue(optional, 10 + GRACE_S)
+    assert not schedule.is_overdue(Part((A,)), 1e9)
+
+
+def test_a_stopped_part_keeps_its_failures_and_leaves_out_its_other_tests():
+    schedule = Schedule([Part((A, B, C), Stage.OTHERS)], deadline=10)
+    schedule.on_stopped(schedule.start_next(0), {A: RESULTS["."], B: RESULTS["F"]})
+    outcomes = [schedule.results[case].outcome for case in (A, B, C)]
+    assert (outcomes, schedule.status()) == (["left out", "failed", "left out"], FAILED)
 
 
 def test_a_crash_after_the_last_test_fails_the_run():

@@ -24,16 +24,12 @@ def test_a_smoke_program_succeeds(name, tmp_path):
     assert done.returncode == 0, done.stderr
 
 
-def test_every_supported_python_version_is_tested():
+def test_the_supported_version_of_python_is_the_one_that_the_scripts_install():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     named = set(re.findall(r"Python :: (3\.\d+)", " ".join(project["classifiers"])))
-    # The whole suite runs on 3.11, the Python of Debian 12.
-    assert {"3.11"} < named <= {"3.11", *(platform.name for platform in PLATFORMS)}
     assert named == {f"{major}.{minor}" for major, minor in KNOWN_VERSIONS}
-    # The newest version runs the introspection tests, as a platform or with the whole suite.
-    script = (ROOT / "scripts/lib/full_environment.sh").read_text(encoding="utf-8")
-    tested = " ".join(re.findall(r"^\w+_pythons=\((.*)\)$", script, re.MULTILINE)).split()
-    assert {min(named), max(named)} <= set(tested) <= named
+    assert named == {(ROOT / ".python-version").read_text(encoding="utf-8").strip()}
+    assert project["requires-python"] == f">={min(named)}"
 
 
 def test_a_missing_micromamba_is_reported_and_fails_in_ci(monkeypatch, tmp_path):

@@ -7,7 +7,7 @@ the tests with the marker `introspection` have passed on it.
 
 import sys
 
-KNOWN_VERSIONS = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 15))
+KNOWN_VERSIONS = ((3, 15),)
 
 is_known = sys.implementation.name == "cpython" and sys.version_info[:2] in KNOWN_VERSIONS
 """Read it through the module, so that a test can imitate a later version."""

@@ -9,17 +9,18 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 from scripts.lib.platforms import PLATFORMS
 from scripts.lib.runner import checkout, plan, report
-from scripts.lib.runner.process import OWN_PYTHON, PartProcess, RunnerError, collect, has_namespaces
+from scripts.lib.runner.process import PartProcess, RunnerError, collect, has_namespaces
 from scripts.lib.runner.progress import PATHS, Progress
-from scripts.lib.runner.schedule import CANNOT_START, INTERRUPTED, Schedule, certain
+from scripts.lib.runner.schedule import CANNOT_START, GRACE_S, INTERRUPTED, Schedule, certain
 
 _CI_MINUTES = 30
+_CLEANUP_S = 90
+"""The end of CI's time, in which interrupted parts stop their nodes and the last retries run."""
 _FLAKES_MAX = 3
 _POLL_S = 0.2
 _PROGRESS_S = 30
@@ -29,26 +30,13 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.set_defaults(spent_s=0)
     tiers = parser.add_subparsers(dest="tier", required=True)
-    for name in ("fast", "slow", "introspection", "long"):
+    for name in ("fast", "slow", "introspection", "long", "all"):
         tiers.add_parser(name)
     ci = tiers.add_parser("ci", prog=".ci/run")
-    versions = {"nargs": "+", "metavar": "VERSION"}
-    for tier in (ci, tiers.add_parser("all")):
-        meaning = "the platforms that also run the introspection tests"
-        tier.add_argument("--introspection-on", default=[], help=meaning, **versions)
-    meaning = "the versions that run the fast tier; one of them runs all stages"
-    ci.add_argument("--suite-on", default=[OWN_PYTHON], help=meaning, **versions)
-    ci.add_argument("--minutes", type=float, default=_CI_MINUTES, help="the deadline")
+    ci.add_argument("--minutes", type=float, default=_CI_MINUTES, help="the time limit of the run")
     ci.add_argument("--base", metavar="COMMIT", help="the commit before the changes")
     ci.add_argument("--spent-s", type=float, default=0, help="the time of the installation")
     return parser.parse_args()
-
-
-def collect_on(versions: Sequence[str], folder: Path) -> dict[str, list[plan.Case]]:
-    """Collect on each version concurrently. The ids of the tests may depend on the version."""
-    with ThreadPoolExecutor() as pool:
-        found = {each: pool.submit(collect, folder, each) for each in dict.fromkeys(versions)}
-        return {version: future.result() for version, future in found.items()}
 
 
 def parts_of(given: argparse.Namespace, folder: Path) -> list[plan.Part]:
@@ -57,17 +45,11 @@ def parts_of(given: argparse.Namespace, folder: Path) -> list[plan.Part]:
         from tests.mutants.faults import FAULTS
 
         commit, changed = checkout.commit(), checkout.changed_files(given.base)
-        sample = plan.sample_of(
-            commit, platforms, suite_on=given.suite_on, introspection_on=given.introspection_on
-        )
-        print(*report.choices(sample), sep="\n")
-        tests = collect_on(sample.pythons, folder)
         selectors = {fault.test for fault in FAULTS}
-        return plan.ci_tier(tests, sample, changed=changed, selectors=selectors)
+        tests = collect(folder)
+        return plan.ci_tier(tests, platforms, commit=commit, changed=changed, selectors=selectors)
     if given.tier == "all":
-        tests = collect_on([OWN_PYTHON, *given.introspection_on], folder)
-        own = tests.pop(OWN_PYTHON)
-        return plan.all_tier(own, platforms, [case for each in tests.values() for case in each])
+        return plan.all_tier(collect(folder), platforms)
     tiers = {
         "fast": plan.fast_tier,
         "slow": plan.slow_tier,
@@ -91,7 +73,11 @@ def execute(schedule: Schedule, folder: Path, progress: Progress | None) -> Iter
                 schedule.is_interrupted = True
                 for process in running:
                     process.interrupt()
-            while (part := schedule.start_next(time.monotonic())) is not None:
+            now = time.monotonic()
+            for process in running:
+                if not process.is_interrupted and schedule.is_overdue(process.part, now):
+                    process.interrupt()
+            while (part := schedule.start_next(now)) is not None:
                 own = Path(tempfile.mkdtemp(dir=folder))
                 running.append(PartProcess(part, own, schedule.deadline_of(part)))
             if progress is not None:
@@ -103,7 +89,10 @@ def execute(schedule: Schedule, folder: Path, progress: Progress | None) -> Iter
                 time.sleep(_POLL_S)
                 continue
             running.remove(ended)
-            schedule.on_ended(ended.part, ended.results, is_complete=ended.is_complete())
+            if ended.is_interrupted and not schedule.is_interrupted:
+                schedule.on_stopped(ended.part, ended.results)
+            else:
+                schedule.on_ended(ended.part, ended.results, is_complete=ended.is_complete())
             yield ended
     finally:  # An error of the runner, such as a full disk, must leave no nodes behind.
         for process in running:
@@ -117,7 +106,8 @@ def run(given: argparse.Namespace, folder: Path) -> int:
     progress = Progress(PATHS[given.tier], checkout.checksum()) if given.tier in PATHS else None
     parts = parts_of(given, folder)
     if given.tier == "ci":
-        schedule = Schedule(parts, deadline=began + 60 * given.minutes, flakes_max=_FLAKES_MAX)
+        deadline = began + 60 * given.minutes - _CLEANUP_S - GRACE_S
+        schedule = Schedule(parts, deadline=deadline, flakes_max=_FLAKES_MAX)
     else:
         earlier = {} if progress is None else progress.load(parts)
         schedule = Schedule(plan.without(parts, earlier))
@@ -149,9 +139,11 @@ def run(given: argparse.Namespace, folder: Path) -> int:
 
 
 def print_part(process: PartProcess) -> None:
-    """Print the output of a command, a retry, or a part that has not passed."""
+    """Print the output of a command, a retry or a failed part, or the name of a stopped part."""
     part = process.part
-    if part.is_retry or part.cases[0].is_command or not process.has_passed():
+    if process.is_interrupted:
+        print(f"{part} was stopped at the time limit.")
+    elif part.is_retry or part.cases[0].is_command or not process.has_passed():
         title = f"a retry of {part.cases[0]}" if part.is_retry else part
         print(f"\n── {title}: status {process.status}\n{process.output()}")
 

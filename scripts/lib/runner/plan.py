@@ -4,7 +4,7 @@ The plan reads only markers, which tests/tiers.py explains.
 """
 
 import hashlib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 from pathlib import PurePosixPath
@@ -22,13 +22,15 @@ each of its own seeds."""
 _TINY_SEEDS, _TINY_SEEDS_OF_LONG = ("1",), ("2", "3", "4", "all")
 _FAST_FILES, _SLOW_FILES = 40, 5
 """The most files in a part. A part costs a second to start, but short parts end closer together."""
+_MODEL_SHARE = 1 / 16
+"""The share of the slow simulations and model checks that is mandatory. All take 20 minutes."""
 
 
 class Stage(Enum):
     """The stages of CI, in their order. All but the first end at the deadline."""
 
     MANDATORY = "mandatory"
-    PLATFORM = "on the platform"
+    PLATFORM = "platform"
     CHANGED = "in changed files"
     MUTANTS = "named by mutants"
     OTHERS = "others"
@@ -41,18 +43,15 @@ class Case:
     Args:
         name: pytest's node id, or the command line.
         limits: the seed of the tiny limits, or "" for the real ones.
-        python: the minor version that runs the test, or "" for the runner's own.
     """
 
     name: str
     markers: frozenset[str] = frozenset()
     limits: str = ""
     is_command: bool = False
-    python: str = ""
 
     def __str__(self) -> str:
-        limits = f" --limits {self.limits}" if self.limits else ""
-        return self.name + limits + (f" --python {self.python}" if self.python else "")
+        return f"{self.name} --limits {self.limits}" if self.limits else self.name
 
     @property
     def file(self) -> str:
@@ -74,7 +73,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Part:
-    """The cases of one process. They agree in directory, limits, Python and use of the network."""
+    """The cases of one process. They agree in directory, limits and use of the network."""
 
     cases: tuple[Case, ...]
     stage: Stage = Stage.MANDATORY
@@ -99,28 +98,6 @@ class Part:
         return "network" in self.cases[0].markers
 
 
-@dataclass(frozen=True)
-class Sample:
-    """What a commit's hash has chosen for one run of CI.
-
-    Args:
-        platform: the platform that runs the smoke suite.
-        main: the version of Python that runs all stages.
-        others: the versions that run only the fast tier and the introspection tests.
-        introspected: the platform's version, if it runs the introspection tests too.
-    """
-
-    commit: str
-    platform: str
-    main: str
-    others: tuple[str, ...]
-    introspected: tuple[str, ...]
-
-    @property
-    def pythons(self) -> tuple[str, ...]:
-        return (self.main, *self.others, *self.introspected)
-
-
 _STATIC_CHECKS = Case("scripts/check --static", frozenset({"network", "no_retry"}), is_command=True)
 
 
@@ -137,12 +114,9 @@ def introspection_tier(tests: Sequence[Case]) -> list[Part]:
     return _divide([case for case in chosen if not case.is_fast], _SLOW_FILES) + fast_tier(chosen)
 
 
-def all_tier(
-    tests: Sequence[Case], platforms: Sequence[str], of_platforms: Sequence[Case] = ()
-) -> list[Part]:
-    """Return everything, and the introspection tests among those that platforms have collected."""
-    suite = fast_tier(tests) + slow_tier(tests)
-    return _commands(platforms) + suite + introspection_tier(of_platforms)
+def all_tier(tests: Sequence[Case], platforms: Sequence[str]) -> list[Part]:
+    smoke = [Part((_smoke_suite(name),)) for name in platforms]
+    return [Part((_STATIC_CHECKS,)), *smoke, *fast_tier(tests), *slow_tier(tests)]
 
 
 def long_tier(tests: Sequence[Case]) -> list[Part]:
@@ -151,62 +125,42 @@ def long_tier(tests: Sequence[Case]) -> list[Part]:
     return [replace(part, is_long=True) for part in whole] + tiny
 
 
-def sample_of(
-    commit: str,
+def ci_tier(
+    tests: Sequence[Case],
     platforms: Sequence[str],
     *,
-    suite_on: Sequence[str],
-    introspection_on: Collection[str],
-) -> Sample:
-    """Choose a platform and, independently, the version that runs all stages.
-
-    Args:
-        suite_on: the versions of Python that can run the whole suite.
-        introspection_on: the platforms that run the introspection tests, named by their version.
-    """
-    platform = min(platforms, key=lambda name: _rank(commit, name))
-    main, *others = sorted(suite_on, key=lambda version: _rank(commit, f"suite {version}"))
-    is_introspected = platform in introspection_on and platform not in suite_on
-    return Sample(commit, platform, main, tuple(others), (platform,) if is_introspected else ())
-
-
-def ci_tier(
-    tests: Mapping[str, Sequence[Case]],
-    sample: Sample,
-    *,
+    commit: str,
     changed: Sequence[str],
     selectors: Collection[str],
 ) -> list[Part]:
     """Return the parts of a run of CI, in the order of the stages.
 
     Args:
-        tests: the tests that each version of the sample has collected.
+        commit: the seed that chooses the platform, the mandatory model checks and the order.
         changed: the changed files, the most recent first.
         selectors: the tests that the mutants name.
     """
+    models = [case for case in tests if "model" in case.markers and not case.is_fast]
+    models.sort(key=lambda case: _rank(commit, case.name))
+    chosen_models = set(models[: int(len(models) * _MODEL_SHARE)])
 
     def stage_of(case: Case) -> Stage:
-        if case.is_introspection or ("mandatory" in case.markers and not case.limits):
+        if case in chosen_models or ("mandatory" in case.markers and not case.limits):
             return Stage.MANDATORY
         if case.file in changed:
             return Stage.CHANGED
         return Stage.MUTANTS if any(selects(each, case) for each in selectors) else Stage.OTHERS
 
     staged: dict[Stage, list[Case]] = {stage: [] for stage in Stage}
-    for case in _slow_cases(tests[sample.main]):
+    platform = min(platforms, key=lambda name: _rank(commit, name))
+    staged[Stage.PLATFORM].append(_smoke_suite(platform))
+    for case in _slow_cases(tests):
         staged[stage_of(case)].append(case)
-    for version in sample.others:
-        slow_cases = (case for case in tests[version] if not case.is_fast)
-        staged[Stage.MANDATORY] += [case for case in slow_cases if case.is_introspection]
-    # The deadline applies to a third version, which could otherwise take a slow machine beyond it.
-    for version in sample.introspected:
-        staged[Stage.PLATFORM] += [case for case in tests[version] if case.is_introspection]
     staged[Stage.CHANGED].sort(key=lambda case: changed.index(case.file))
     for stage in (Stage.MUTANTS, Stage.OTHERS):
-        staged[stage].sort(key=lambda case: _rank(sample.commit, case.file + case.limits))
+        staged[stage].sort(key=lambda case: _rank(commit, case.file + case.limits))
     slow = [part for stage in Stage for part in _divide(staged[stage], _SLOW_FILES, stage)]
-    fast = [part for each in (sample.main, *sample.others) for part in fast_tier(tests[each])]
-    return _commands([sample.platform]) + fast + slow
+    return [Part((_STATIC_CHECKS,)), *fast_tier(tests), *slow]
 
 
 def selects(selector: str, case: Case) -> bool:
@@ -230,10 +184,8 @@ def _rank(commit: str, name: str) -> bytes:
     return hashlib.sha256(f"{commit} {name}".encode()).digest()
 
 
-def _commands(platforms: Iterable[str]) -> list[Part]:
-    lines = (f"scripts/test --platforms {name}" for name in platforms)
-    smoke = (Case(line, frozenset({"network"}), is_command=True) for line in lines)
-    return [Part((case,)) for case in (_STATIC_CHECKS, *smoke)]
+def _smoke_suite(platform: str) -> Case:
+    return Case(f"scripts/test --platforms {platform}", frozenset({"network"}), is_command=True)
 
 
 def _slow_cases(tests: Sequence[Case]) -> list[Case]:
@@ -247,9 +199,9 @@ def _with_tiny_limits(tests: Sequence[Case], seeds: Iterable[str]) -> list[Case]
 
 def _divide(cases: Iterable[Case], files_max: int, stage: Stage = Stage.MANDATORY) -> list[Part]:
     """Fill parts with whole files. Each part has the position of its first file."""
-    files: dict[tuple[str, str, str, bool], list[Case]] = {}
+    files: dict[tuple[str, str, bool], list[Case]] = {}
     for case in cases:
-        key = (case.file, case.limits, case.python, "network" in case.markers)
+        key = (case.file, case.limits, "network" in case.markers)
         files.setdefault(key, []).append(case)
     groups: list[list[list[Case]]] = []
     newest: dict[object, list[list[Case]]] = {}

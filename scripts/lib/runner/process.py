@@ -20,7 +20,7 @@ from scripts.lib.runner.plan import Case, Part
 from scripts.lib.runner.schedule import PASSED, Result, status_of
 
 COLLECTED, SELECTION, RESULTS = "collected.json", "selection.json", "results.jsonl"
-OWN_PYTHON = "{}.{}".format(*sys.version_info)
+_PYTEST = (sys.executable, "-m", "pytest")
 _CPU_BOUND_TIMEOUT_S = 600
 """A CPU-bound test has a low priority, so the other processes may starve it for a while."""
 _LONG_TIMEOUT_S = 900
@@ -53,37 +53,24 @@ def has_namespaces() -> bool:
         return False
 
 
-def _pytest(python: str) -> list[str]:
-    """Return the command of pytest, in the environment that `scripts/test --python` creates."""
-    interpreter = os.path.abspath(f".venv-{python}/bin/python") if python else sys.executable
-    return [interpreter, "-m", "pytest"]
-
-
 def _options(folder: Path) -> list[str]:
     plugin = ["-p", "scripts.lib.runner.plugin", f"--runner-dir={folder}"]
     return [*plugin, "-qq", "--tb=short", "-rN", "-o", f"cache_dir={folder / 'cache'}"]
 
 
-def collect(folder: Path, version: str = OWN_PYTHON, *, with_long: bool = False) -> list[Case]:
-    """Return the tests that a version of Python finds, and print the files that skip themselves.
-
-    For any version but the runner's own, scripts/test first installs what is missing.
-    """
-    python = "" if version == OWN_PYTHON else version
-    (folder := folder / version).mkdir()
-    command = ["scripts/test", "--python", python] if python else _pytest(python)
+def collect(folder: Path, *, with_long: bool = False) -> list[Case]:
+    """Return the tests that pytest finds, and print the files that skip themselves."""
     # Rewriting the assertions of all files would take longer than importing them.
-    command += [*_options(folder), "--collect-only", "--assert=plain"]
+    command = [*_PYTEST, *_options(folder), "--collect-only", "--assert=plain"]
     command += ["--long"] if with_long else []
     done = subprocess.run(command, capture_output=True, text=True, errors="replace")
     if done.returncode:
         output = done.stdout + done.stderr
-        raise RunnerError(f"pytest cannot collect the tests on Python {version}:\n{output}")
+        raise RunnerError(f"pytest cannot collect the tests:\n{output}")
     collected = json.loads((folder / COLLECTED).read_text())
     for line in collected["skipped"]:
-        print(f"Python {python}: {line}" if python else line)
-    tests = collected["tests"].items()
-    return [Case(name, frozenset(markers), python=python) for name, markers in tests]
+        print(line)
+    return [Case(name, frozenset(markers)) for name, markers in collected["tests"].items()]
 
 
 class PartProcess:
@@ -95,7 +82,7 @@ class PartProcess:
         self._began = time.monotonic()
         self._cases = {case.name: case for case in part.cases}
         self._read_bytes = 0
-        self._is_interrupted = False
+        self.is_interrupted = False
         self.results: dict[Case, Result] = {}
         """The results up to the last poll(), or up to the interrupt."""
         self.wall_s = 0.0
@@ -130,12 +117,12 @@ class PartProcess:
         elif self.part.is_cpu_bound:
             options.append(f"--timeout={_CPU_BOUND_TIMEOUT_S}")
         files = sorted(self.part.files)
-        return [*_pytest(self._first.python), *_options(self._folder), *options, *files]
+        return [*_PYTEST, *_options(self._folder), *options, *files]
 
     def interrupt(self) -> None:
         """Send SIGINT. Later results do not count, because the signal itself can fail a test."""
         self._read_results()
-        self._is_interrupted = True
+        self.is_interrupted = True
         # pytest stops its own nodes, but a shell script waits for its child.
         send = os.killpg if self._first.is_command else os.kill
         send(self._process.pid, signal.SIGINT)
@@ -161,7 +148,7 @@ class PartProcess:
                     process.kill()
 
     def _read_results(self) -> None:
-        if self._is_interrupted:
+        if self.is_interrupted:
             return
         if not self._first.is_command:
             with open(self._folder / RESULTS, "rb") as file:

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from scripts.lib.runner.plan import Case, Part
-from scripts.lib.runner.process import OWN_PYTHON, RunnerError
+from scripts.lib.runner.process import RunnerError
 from scripts.lib.runner.schedule import Result
 
-PATHS = {tier: Path(f"build/test-progress-{tier}-{OWN_PYTHON}.json") for tier in ("all", "long")}
-"""Each tier and version has its own file, so that no other run discards these results."""
+PATHS = {tier: Path(f"build/test-progress-{tier}.json") for tier in ("all", "long")}
+"""Each tier has its own file, so that no other run discards these results."""
 
 
 class Progress:

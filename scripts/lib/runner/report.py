@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from scripts.lib.runner.plan import Case, Part, Sample, Stage
+from scripts.lib.runner.plan import Case, Part, Stage
 from scripts.lib.runner.process import PartProcess
 from scripts.lib.runner.schedule import Result
 
@@ -17,15 +17,6 @@ def clock(seconds: float) -> str:
     return "{}:{:02}".format(*divmod(round(seconds), 60))
 
 
-def choices(sample: Sample) -> Iterator[str]:
-    """Yield what each version of Python runs in CI."""
-    yield f"Python {sample.main} runs all stages, and the platform is {sample.platform}."
-    for version in sample.others:
-        yield f"Python {version} runs the fast tier and the introspection tests."
-    for version in sample.introspected:
-        yield f"Python {version} runs the introspection tests."
-
-
 def total(results: Mapping[Case, Result]) -> str:
     """Count the outcomes. A flaky test counts as passed."""
     counts = Counter(result.outcome for result in results.values())
@@ -34,11 +25,10 @@ def total(results: Mapping[Case, Result]) -> str:
 
 
 def costs(ended: Sequence[PartProcess]) -> Iterator[str]:
-    """Yield a table of the time and the node starts of each directory and version of Python."""
+    """Yield a table of the time and the node starts of each directory."""
     by_folder: dict[str, list[PartProcess]] = {}
     for process in ended:
-        first = process.part.cases[0]
-        by_folder.setdefault(f"{first.folder} {first.python}", []).append(process)
+        by_folder.setdefault(process.part.cases[0].folder, []).append(process)
     yield f"{'':18}{'seconds':>8}{'CPU':>6}{'nodes':>7}"
     for folder, processes in [*sorted(by_folder.items()), ("total", ended)]:
         wall_s = sum(each.wall_s for each in processes)

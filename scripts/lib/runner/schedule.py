@@ -9,6 +9,8 @@ from scripts.lib.runner.plan import Case, Part, Stage
 AT_ONCE = 3
 """Most parts mostly wait for their nodes, so three of them fit on two cores."""
 RETRIES = 2
+GRACE_S = 120
+"""The time after the deadline in which the running tests of optional parts may finish."""
 PASSED, FAILED, INTERRUPTED, CANNOT_START = 0, 1, 2, 3
 """The exit statuses. The first three are those of pytest."""
 
@@ -64,6 +66,10 @@ class Schedule:
         """Return the time after which no test of this part starts."""
         return math.inf if part.stage is Stage.MANDATORY else self._deadline
 
+    def is_overdue(self, part: Part, now: float) -> bool:
+        """Return whether the caller must interrupt a running part, so that the run ends in time."""
+        return now >= self.deadline_of(part) + GRACE_S
+
     def start_next(self, now: float) -> Part | None:
         """Return a part that the caller must start now, or None."""
         if self.is_interrupted or any(part.is_retry for part in self._running):
@@ -94,6 +100,11 @@ class Schedule:
         has_cpu_bound = any(part.is_cpu_bound for part in self._running)
         mandatory = (part for part in ready if part.stage is Stage.MANDATORY)
         return next((part for part in mandatory if part.is_cpu_bound != has_cpu_bound), ready[0])
+
+    def on_stopped(self, part: Part, results: Mapping[Case, Result]) -> None:
+        """Record the end of an overdue part. Its failures count, and the rest is left out."""
+        left_out = dict.fromkeys(part.cases, Result("left out"))
+        self.on_ended(part, left_out | certain(results), is_complete=True)
 
     def on_ended(self, part: Part, results: Mapping[Case, Result], *, is_complete: bool) -> None:
         """Record the results of a part. An incomplete one has crashed or was interrupted.

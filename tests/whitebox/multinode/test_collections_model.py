@@ -29,7 +29,7 @@ from zray.cli.state_salvage import salvage
 from zray.errors import DurabilityError
 from zray.serialization.routing_keys import pack_key
 
-pytestmark = [pytest.mark.mandatory, pytest.mark.no_retry, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.model, pytest.mark.no_retry, pytest.mark.timeout(300)]
 
 FAULTS = ("restart", "sigkill", "crash_in_call", "crash_in_deletion", "upgrade")
 NAMES = ("log", "queue", "users", "index")
