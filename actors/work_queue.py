@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import chain, takewhile
 from operator import is_not
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from zray.client.task_context import ExecutionInfo
 from zray.protocol.arguments import calls_in, task_name
@@ -188,7 +188,7 @@ class ActorEnd:
         """Calls that have not started must not run."""
 
 
-Item: TypeAlias = "TaskRange | Delivery | Instance | ActorStart | ActorEnd | Callable[[], object]"
+type Item = TaskRange | Delivery | Instance | ActorStart | ActorEnd | Callable[[], object]
 """An Instance stands for the calls in its mailbox that can start."""
 
 

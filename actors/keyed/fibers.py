@@ -330,7 +330,7 @@ class Fibers:
     def _switch_to_hub(self, parked: Parked) -> None:
         loop = asyncio._get_running_loop()  # The method may be inside its own asyncio.run().
         task = None if loop is None or loop is self.hub.loop else asyncio.current_task(loop)
-        if task is not None:  # Since Python 3.14, the current task belongs to the thread.
+        if task is not None:  # The current task belongs to the thread.
             asyncio._leave_task(task.get_loop(), task)
         asyncio._set_running_loop(self.hub.loop)
         try:

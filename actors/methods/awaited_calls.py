@@ -37,14 +37,6 @@ def other_stacks() -> dict[int, FrameType]:
     return stacks
 
 
-def awaited_future(task: Any) -> Any:
-    """Return the future for which a task is suspended, also inside Python 3.11's wait_for()."""
-    frames = frames_of(task)
-    is_timed = frames and frames[-1].f_code is asyncio.wait_for.__code__
-    inner = frames[-1].f_locals.get("fut") if is_timed else None
-    return inner if asyncio.isfuture(inner) else task._fut_waiter
-
-
 class AwaitedObjects:
     """The waits of one process at one moment (any thread).
 
@@ -144,8 +136,7 @@ class AwaitedObjects:
         if (parked := getattr(coroutine, "parked", None)) is not None:  # A key's plain wait.
             return [*parked.ref_keys] if parked.is_strict else ()
         frames = [f for f in frames_of(task) if f.f_globals.get("__name__") != "asyncio.locks"]
-        future = awaited_future(task) if self._with_timed else task._fut_waiter
-        return (frames and _members_of(frames[-1])) or [future]
+        return (frames and _members_of(frames[-1])) or [task._fut_waiter]
 
     @cached_property
     def _stacks(self) -> dict[int, FrameType]:

@@ -1,4 +1,4 @@
-"""Reads bytecode in a form that is alike on all known versions of Python.
+"""Reads bytecode as a control-flow graph of accesses to names.
 
 The compiler fuses instructions, inlines comprehensions, copies or moves the tests of loops, and
 puts exception handlers at the end. So this module splits each instruction into its accesses to
@@ -17,15 +17,14 @@ from zray.protocol import knobs
 
 LOAD, STORE, GLOBAL, ATTRIBUTE = "load", "store", "global", "attribute"
 _KINDS = {
-    **dict.fromkeys(("LOAD_FAST", "LOAD_DEREF", "LOAD_CLOSURE"), LOAD),
+    **dict.fromkeys(("LOAD_FAST", "LOAD_DEREF"), LOAD),
     **dict.fromkeys(("STORE_FAST", "STORE_DEREF"), STORE),
-    **dict.fromkeys(("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR"), ATTRIBUTE),
+    **dict.fromkeys(("LOAD_ATTR", "LOAD_SUPER_ATTR"), ATTRIBUTE),
     "LOAD_GLOBAL": GLOBAL,
 }
 _ACCESS = re.compile("|".join(_KINDS))
 """Finds each part of a superinstruction, such as STORE_FAST_LOAD_FAST."""
-_NO_FALLTHROUGH = ("JUMP_", "RETURN_VALUE", "RETURN_CONST", "RAISE_", "RERAISE")
-_COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>")
+_NO_FALLTHROUGH = ("JUMP_", "RETURN_VALUE", "RAISE_", "RERAISE")
 
 
 class Step(NamedTuple):
@@ -53,17 +52,11 @@ def steps_of(code: CodeType) -> dict[int, Step]:
     listing: Any = dis.Bytecode(code)
     instructions, steps, line = [*listing], dict[int, Step](), 0
     hidden = Counter[str]()  # An inlined comprehension assigns its variable, and then restores it.
-    nested = list[list[tuple[str, str]]]()
     for at, each in enumerate(instructions):
         accesses = list[tuple[str, str]]()
         value: Any = each.argval
         if each.opname == "LOAD_FAST_AND_CLEAR":
             hidden[value] += 2
-        elif type(value) is CodeType and value.co_name in _COMPREHENSIONS:  # 3.11 inlines none.
-            own = {(kind, name) for kind in (LOAD, STORE) for name in value.co_varnames}
-            nested.append([x for s in steps_of(value).values() for x in s.accesses if x not in own])
-        elif each.opname == "GET_ITER" and nested:
-            accesses = nested.pop()
         kinds = [_KINDS[part] for part in _ACCESS.findall(each.opname)]
         names: Any = value if len(kinds) > 1 else [value]
         for kind, name in zip(kinds, names, strict=False):
@@ -158,7 +151,7 @@ def _leading_to(steps: dict[int, Step], targets: list[Step]) -> set[int]:
 def has_while_loop(code: CodeType) -> bool:
     """Return whether the control-flow graph of a function has a cycle other than a `for` loop.
 
-    A backward jump proves nothing: from Python 3.12, an `except` clause returns with one.
+    A backward jump proves nothing: an `except` clause returns with one.
     """
     steps, for_loops, graph = steps_of(code), set[int](), TopologicalSorter[int]()
     for step in reversed(steps.values()):

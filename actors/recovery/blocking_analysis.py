@@ -57,10 +57,8 @@ _BLOCKING_GLOBALS = frozenset((
     "__import__", "SystemExit", *_REFLECTION,
 ))  # fmt: skip
 _BLOCKING_OPCODES = frozenset(("GET_AWAITABLE", "GET_AITER", "IMPORT_NAME"))
-_NEWER_PATH_MEMBERS = (
-    "copy", "copy_into", "from_uri", "info", "is_junction", "move", "move_into", "walk",
-)  # fmt: skip
-"""Python 3.11 lacks these. They count as computation, so that no verdict depends on the version."""
+_COMMON_PATH_MEMBERS = ("copy", "info")
+"""These members of Path count as computation, because dicts and loggers have the same names."""
 _HOOKS = ("__init__", "__ray_", "__zray_", "__getstate__", "__setstate__", "__del__")
 """No expression calls these methods of the actor without naming them."""
 _SCHEMA = ("__pydantic_core_schema__", "__pydantic_decorators__", "__pydantic_fields__")
@@ -241,7 +239,7 @@ class _Reach:
             raise _MayBlockError
         if cls.__module__.partition(".")[0] not in _COMPUTING and (base := immutable_base(cls)):
             # An immutable value is data, but a subclass may add I/O, as Path does to PurePath.
-            names = {*dir(cls)}.difference(dir(base), _NEWER_PATH_MEMBERS)
+            names = {*dir(cls)}.difference(dir(base), _COMMON_PATH_MEMBERS)
             added = {name: open for name in names if name[0] != "_"}
             return self._add_namespace(lambda: added)
         if _is_computing(cls.__module__):
@@ -249,7 +247,7 @@ class _Reach:
         # A library's base class may call any method, as torch calls forward().
         bases = {each.__module__ for each in cls.__mro__} - {"builtins", "abc", "typing"}
         has_callbacks = any(map(_is_computing, bases))
-        # From Python 3.14, a function computes the annotations. Its closure has the whole class.
+        # A function computes the annotations. Its closure has the whole class.
         skipped = ("__annotate", *_HOOKS * (cls in self._cls.__mro__))
         implicit = [
             each

@@ -21,7 +21,7 @@ from zray.client.task_context import Execution
 from zray.host import interpreter
 
 from ..actor_call import ActorCall
-from ..methods.awaited_calls import awaited_future, has_thread
+from ..methods.awaited_calls import has_thread
 from ..methods.executor import RunningCall
 from ..methods.references import (
     callers_of,
@@ -58,7 +58,7 @@ class SignalWait:
             frames += callers_of(threads.get(thread_of(execution)))
         elif interpreter.is_known:
             *_outer, task = _tasks_of(execution)
-            frames, future = frames_of(task)[::-1], awaited_future(task)
+            frames, future = frames_of(task)[::-1], _awaited_future(task)
         self.primitive: Any = future
         timeout_s = None
         for frame in takewhile(lambda each: package_of(each) in _STANDARD, frames):
@@ -163,4 +163,9 @@ def _tasks_of(execution: Execution) -> Iterator[asyncio.Task[Any]]:
     while isinstance(task, asyncio.Task) and task not in seen:
         seen.add(task)
         yield task
-        task = awaited_future(task)
+        task = _awaited_future(task)
+
+
+def _awaited_future(task: Any) -> Any:
+    """Return the future for which an asyncio task is suspended, or None."""
+    return task._fut_waiter

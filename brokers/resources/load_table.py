@@ -48,7 +48,7 @@ class NodeLoad:
         store_bytes: the bytes in use in the object store.
         store_bytes_max: the capacity of the object store.
         state: ALIVE, DRAINING or DEAD. Only an ALIVE node gets work.
-        python: the minor version of the node's Python, such as "3.12".
+        python: the minor version of the node's Python, such as "3.15".
         devices: the free units of each single device, by resource name.
         reclaimable: the further units that a waiting request can get when tasks end.
         jobs: the jobs whose tasks run there.

@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-import sys
 import threading
 from pathlib import Path
 
@@ -74,8 +73,8 @@ def test_the_debugger_steps_through_an_actor_method(node):
 
     account = Account.remote()
     ref = account.add.remote(5)
-    steps = 2 if sys.version_info >= (3, 13) else 1  # Newer pdb stops on breakpoint() itself.
-    done = attached(node, "next\n" * steps + "p ('sum', self.sum)\ncontinue\n")
+    # pdb stops on breakpoint() itself.
+    done = attached(node, "next\nnext\np ('sum', self.sum)\ncontinue\n")
     assert "('sum', 5)" in done.stdout
     assert zray.get(ref, timeout=20) == 5
 

@@ -3,12 +3,10 @@
 Earlier versions ignore `__lazy_modules__` and PYTHON_LAZY_IMPORTS, and must give the same results.
 """
 
-import sys
-
 import pytest
 
 pytestmark = pytest.mark.introspection
-needs_lazy_imports = pytest.mark.skipif(sys.version_info < (3, 15), reason="PEP 810 is in 3.15")
+
 FORMS = pytest.mark.parametrize("form", ["declared", "all"])
 
 
@@ -84,7 +82,6 @@ def test_each_kind_of_code_uses_lazy_imports(place, form):
     drive(place, EVERY_KIND, form=form)
 
 
-@needs_lazy_imports
 def test_a_lazy_import_that_fails_in_the_driver_waits_for_its_use_in_the_worker(place):
     place.program("VALUE = 7", "tools.py", "only_in_workers")
     place.program("raise SystemExit('no GPU')", "exits.py")
@@ -132,7 +129,6 @@ def test_a_lazy_import_that_fails_in_the_driver_waits_for_its_use_in_the_worker(
     )
 
 
-@needs_lazy_imports
 def test_the_driver_imports_only_what_the_sent_code_uses(place):
     place.program("print('imported')", "loud.py")
     program = """

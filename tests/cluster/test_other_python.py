@@ -1,16 +1,13 @@
-"""Tests durable state across a change of the node's environment or Python, and its rollback."""
+"""Tests durable state across a change of the node's environment, and its rollback."""
 
-import os
 import site
 import subprocess
 import sys
 import venv
-from pathlib import Path
 
 import pytest
 
 from tests.cluster import nodes
-from tests.house.sources import ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -48,35 +45,17 @@ for kind in ("script", "keys", "module", "preload", "lambda", "volatile"):
 """
 
 
-def other_python():
-    """Return an interpreter of another minor version that has zray. CI and --all install one."""
-    if "OTHER_PYTHON" in os.environ:
-        return Path(os.environ["OTHER_PYTHON"])
-    own = "lib/python{}.{}".format(*sys.version_info)
-    for folder in (ROOT / ".venv", *sorted(ROOT.glob(".venv-3.*"))):
-        if (folder / "bin/zray-node").exists() and not (folder / own).exists():
-            return folder / "bin/python"
-    report = pytest.fail if os.environ.get("CI") else pytest.skip
-    return report("run `scripts/test --python VERSION` for another version, or set OTHER_PYTHON")
-
-
-def counts_under(other, place, monkeypatch, *options):
+def counts_under(other, place, monkeypatch):
     """Run the node and the program with this Python, with the other one, and with this one."""
     place.program(CART, "carts.py")
     lines = []
     for number, python in enumerate([sys.executable, other, sys.executable], 1):
         monkeypatch.setattr(nodes, "COMMAND", [python, nodes.COMMAND[-1]])
-        place.start(*options)
+        place.start()
         command = [python, place.program(SHOP), place.node, str(number)]
         lines.append(" ".join(subprocess.check_output(command, env=place.env, text=True).split()))
         assert place.run("stop", "--dir", str(place.node)).returncode == 0
     return lines
-
-
-@pytest.mark.parametrize("options", [[], ["--head", "--host", "127.0.0.1"]], ids=["node", "head"])
-def test_state_opens_under_another_python_and_bytecode_is_refused(place, monkeypatch, options):
-    counts = counts_under(other_python(), place, monkeypatch, *options)
-    assert counts == ["1 1 1 1 1 1", "2 2 2 2 refused refused", "3 3 3 3 2 2"]
 
 
 def test_a_revived_actor_imports_from_the_environment_of_its_node(place, monkeypatch):

@@ -447,7 +447,7 @@ def test_a_step_may_read_a_cached_property(kind, world):
         Settings.question.__set_name__(Settings, "question")
         self.settings = Settings()
         answer = zray.step(lambda: world.ask(self.settings.question))
-        del self.settings, Settings.question  # Python 3.11 cannot pickle the property's lock.
+        del self.settings, Settings.question
         world.crash()
         return answer
 

@@ -23,7 +23,7 @@ from zray.util.state import list_actors
 pytestmark = pytest.mark.usefixtures("node")
 
 BOX = spaces.Box(-1, 1, (2,), np.float32)
-MODES = [mode.value for mode in getattr(gymnasium.vector, "AutoresetMode", ())] or [None]
+MODES = [mode.value for mode in gymnasium.vector.AutoresetMode]
 """Gymnasium 1.0 has no autoreset modes."""
 
 

@@ -84,7 +84,7 @@ async def by_task_group(other):
     try:
         async with asyncio.TaskGroup() as group:
             task = group.create_task(by_await(other))
-    except ExceptionGroup as failures:  # Before Python 3.11.4, `except*` would wrap it again.
+    except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
     return task.result()
 

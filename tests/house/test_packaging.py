@@ -77,8 +77,6 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
         (project / "zray" / name).write_text(f"../{name}")
     without_links = build("wheel", project, place / "without-links")
     with tarfile.open(sdist) as archive:
-        # Extraction filters need Python 3.11.4 or later.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(place / "unpacked")
     (unpacked,) = (place / "unpacked").iterdir()
     return Built(sdist, wheel, build("wheel", unpacked, place / "again"), without_links)

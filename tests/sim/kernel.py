@@ -17,7 +17,6 @@ import math
 import os
 import queue
 import random
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -306,9 +305,8 @@ class Kernel:
             own.update(values)
             values.clear()
         thread.loop = asyncio._get_running_loop()
-        # From Python 3.14 on, the current task belongs to the real thread, and not to its loop.
-        has_tasks = thread.loop is not None and sys.version_info >= (3, 14)
-        thread.task = asyncio.current_task(thread.loop) if has_tasks else None
+        # The current task belongs to the real thread, and not to its loop.
+        thread.task = None if thread.loop is None else asyncio.current_task(thread.loop)
         if thread.task is not None:
             asyncio._leave_task(thread.loop, thread.task)
         asyncio._set_running_loop(None)

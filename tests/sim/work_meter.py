@@ -89,12 +89,11 @@ def _instrument_all_code() -> None:
     The crash needs a frame whose code has never been instrumented. Each function disables this
     event at its first call, so the later calls cost nothing.
     """
-    if sys.version_info >= (3, 15):
-        monitoring = sys.monitoring
-        monitoring.use_tool_id(_TOOL_ID, "work meter")
-        start = monitoring.events.PY_START
-        monitoring.register_callback(_TOOL_ID, start, lambda _code, _offset: monitoring.DISABLE)
-        monitoring.set_events(_TOOL_ID, start)
+    monitoring = sys.monitoring
+    monitoring.use_tool_id(_TOOL_ID, "work meter")
+    start = monitoring.events.PY_START
+    monitoring.register_callback(_TOOL_ID, start, lambda _code, _offset: monitoring.DISABLE)
+    monitoring.set_events(_TOOL_ID, start)
 
 
 def _size_of(rows: dict[bytes, bytes | None]) -> int:

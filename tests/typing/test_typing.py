@@ -67,7 +67,7 @@ def pyright_errors(tmp_path_factory: pytest.TempPathFactory) -> Errors:
     settings = {
         "extraPaths": [str(ROOT)],
         "typeCheckingMode": "strict",
-        "pythonVersion": "3.11",
+        "pythonVersion": "3.15",
     }
     (project / "pyrightconfig.json").write_text(json.dumps(settings))
     command = [sys.executable, "-m", "pyright", "--outputjson", "-p", str(project)]

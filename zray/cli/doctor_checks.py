@@ -289,7 +289,7 @@ _VERSION_RULES = {
         2, FAILURE, "functions and classes of one minor version do not load in another"
     ),
     "cloudpickle": _VersionRule(1, WARNING, "functions of one may not load in the other"),
-    "numpy": _VersionRule(1, WARNING, "arrays pickled by numpy 2 do not load in numpy 1"),
+    "numpy": _VersionRule(1, WARNING, "arrays of one may not load in the other"),
     "msgpack": _VersionRule(1, WARNING, "messages of one may not be read by the other"),
     "pyzmq": _VersionRule(1, WARNING, "install the same major version everywhere"),
     "libzmq": _VersionRule(2, WARNING, "install the same pyzmq everywhere"),

@@ -1,22 +1,18 @@
-"""Exempts zray's own modules from Python 3.15's `-X lazy_imports=all`.
+"""Exempts zray's own modules from Python's `-X lazy_imports=all`.
 
 Their imports register handlers and pickle's extension codes, and bind functions before a worker
 patches them. A finalizer, a signal handler or a process without descriptors cannot import at all.
 """
 
 import sys
-from typing import Any
 
 
 def install() -> None:
     """Add a filter of lazy imports, which asks the program's own filter about other modules."""
-    system: Any = sys
-    if not hasattr(system, "set_lazy_imports_filter"):
-        return
-    earlier = system.get_lazy_imports_filter()
+    earlier = sys.get_lazy_imports_filter()
 
     def may_be_lazy(importer: str | None, *details: object) -> bool:
         is_own = str(importer).partition(".")[0] == "zray"
         return not is_own and (earlier is None or bool(earlier(importer, *details)))
 
-    system.set_lazy_imports_filter(may_be_lazy)
+    sys.set_lazy_imports_filter(may_be_lazy)

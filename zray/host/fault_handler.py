@@ -2,13 +2,9 @@
 
 import faulthandler
 import signal
-import sys
 
 
 def install_fault_handler() -> None:
     # An error quotes the end of the log, from which a C stack would displace the cause.
-    if sys.version_info >= (3, 14):
-        faulthandler.enable(c_stack=False)
-    else:
-        faulthandler.enable()
+    faulthandler.enable(c_stack=False)
     faulthandler.register(signal.SIGUSR1, all_threads=True)

@@ -97,9 +97,7 @@ def detect_cpus(
     ``cpu_count`` overrides the affinity mask.
     """
     if cpu_count is None:
-        # macOS has no affinity.
-        affinity = getattr(os, "sched_getaffinity", None)
-        cpu_count = len(affinity(0)) if affinity else os.cpu_count() or 1
+        cpu_count = os.process_cpu_count() or 1
     quotas: list[float] = [cpu_count, Allocation.of(environ).cpus or cpu_count]
     for group in cgroup_directories(Path(root), "cpu"):
         text = read_text(group / "cpu.max") or " ".join(

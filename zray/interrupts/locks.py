@@ -1,7 +1,6 @@
 """Locks that can be recovered after an interrupt. The package's docstring explains the design."""
 
 import functools
-import sys
 from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, Protocol, TypeVar, cast
@@ -11,7 +10,9 @@ if TYPE_CHECKING:
     class _RLock:
         def acquire(self, blocking: bool = True, timeout: float = -1) -> bool: ...
         def release(self) -> None: ...
+        def locked(self) -> bool: ...
         def _is_owned(self) -> bool: ...
+        def _recursion_count(self) -> int: ...
         def __enter__(self) -> bool: ...
         def __exit__(
             self,
@@ -36,32 +37,21 @@ S = TypeVar("S", bound=_Interruptible)
 class OwnedRLock(_RLock):
     """A reentrant lock that its owner can release completely after an interrupt."""
 
-    if sys.version_info >= (3, 14):
-
-        def __enter__(self) -> bool:
-            # Python 3.14 runs signal handlers when a C __enter__ returns, before the `with` block
-            # is protected. It runs none when a Python function returns.
-            depth = self._recursion_count()
-            try:
-                return self.acquire()
-            except BaseException:
-                if self._recursion_count() > depth:
-                    self.release()
-                raise
+    def __enter__(self) -> bool:
+        # Python runs signal handlers when a C __enter__ returns, before the `with` block is
+        # protected. It runs none when a Python function returns.
+        depth = self._recursion_count()
+        try:
+            return self.acquire()
+        except BaseException:
+            if self._recursion_count() > depth:
+                self.release()
+            raise
 
     @property
     def is_owned(self) -> bool:
         """Whether the calling thread holds the lock."""
         return self._is_owned()
-
-    def locked(self) -> bool:
-        """Return whether any thread holds the lock."""
-        if self._is_owned():
-            return True
-        if self.acquire(False):
-            self.release()
-            return False
-        return True
 
     def release_all(self) -> None:
         """Release the lock as often as the calling thread has acquired it."""

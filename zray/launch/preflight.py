@@ -116,9 +116,7 @@ def require_platform() -> None:
     """
     if sys.platform != "linux":
         raise errors.NodeStartError(needs_linux())
-    if "t" in sys.abiflags and not (
-        os.environ.get("PYTHON_GIL") == "1" and getattr(sys, "_is_gil_enabled", bool)()
-    ):
+    if "t" in sys.abiflags and not (os.environ.get("PYTHON_GIL") == "1" and sys._is_gil_enabled()):
         raise errors.NodeStartError(
             f"zray does not support free-threaded Python ({sys.version.split()[0]}t) without the"
             " GIL: use a standard build, or start this one with PYTHON_GIL=1"

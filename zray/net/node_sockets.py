@@ -11,7 +11,6 @@ import os
 import socket as _socket
 import threading
 from collections.abc import Sequence
-from typing import TypeAlias
 
 import zmq
 from zmq.backend import Socket as _Backend
@@ -35,7 +34,7 @@ _SOCKETS_MAX = knobs.raises(16384)
 process cannot connect."""
 
 Again = zmq.Again
-Context: TypeAlias = "zmq.Context[zmq.Socket[bytes]]"
+type Context = zmq.Context[zmq.Socket[bytes]]
 
 
 def new_context(thread_count: int = 1) -> Context:

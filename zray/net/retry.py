@@ -55,7 +55,7 @@ def start_thread(thread: threading.Thread, timeout_s: float = float("inf")) -> N
         except RuntimeError as error:
             if thread.ident is not None:
                 raise  # The thread was already started.
-            # From Python 3.13 on, a failed start uses a Thread up. Its callers hold this object.
+            # A failed start uses a Thread up. Its callers hold this object.
             original = original or copy.copy(thread)
             name, is_daemon = thread.name, thread.daemon
             threading.Thread.__init__(thread, target=original.run, name=name, daemon=is_daemon)

@@ -453,8 +453,7 @@ _Record = TypeVar("_Record", bound=type[_Options])
 def _loads_older_pickles[Record: type[_Options]](cls: _Record) -> _Record:
     """Give a record a __setstate__ that fills in the defaults of fields added since a release.
 
-    The class body cannot define the method: on Python 3.11.2, dataclass(frozen=True, slots=True)
-    replaces it.
+    A base class cannot provide the method: dataclass(frozen=True, slots=True) would override it.
     """
     record: Any = cls
     record.__setstate__ = _Options._unpickled

@@ -6,7 +6,7 @@ results, unless the caller asks for those.
 """
 
 from collections.abc import Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from zray import errors
 from zray.alias import import_hooks
@@ -22,7 +22,7 @@ from zray.util.state_rows import StateMissingError as StateMissingError
 from zray.util.state_rows import StateRow as StateRow
 from zray.util.state_rows import StateRows as StateRows
 
-Filter: TypeAlias = tuple[str, str, Any]
+type Filter = tuple[str, str, Any]
 """(column, "=" or "!=", value)."""
 
 

@@ -20,7 +20,7 @@ import uuid
 from math import gcd
 from time import sleep
 from types import CodeType, SimpleNamespace
-from typing import Annotated, Generic, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import numpy as np
 import pydantic
@@ -89,7 +89,7 @@ class Point(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, order=True)
-class Box(Generic[TypeVar("T")]):
+class Box[T]:
     items: list[int] = dataclasses.field(default_factory=list)
 
     def ship(self):

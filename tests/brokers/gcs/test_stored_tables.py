@@ -28,8 +28,6 @@ SMALL, LARGE = b"code of a function", bytes(range(256)) * 6000
 @pytest.fixture
 def stored(tmp_path: Path) -> Path:
     with tarfile.open(Path(__file__).with_name("format_1.tar.xz")) as archive:
-        # The filter argument of extractall() needs Python 3.11.4; Debian 12 has 3.11.2.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path)
     return tmp_path
 

@@ -4,7 +4,6 @@ import asyncio
 import dataclasses
 import os
 import pathlib
-import sys
 import typing
 
 import numpy as np
@@ -99,6 +98,5 @@ def unwrap(typed: Unknown) -> Unknown:
 assert zray.get(Keeper.remote(value=Typed(1)).get.remote(again=True)) == Typed(1)
 assert zray.get(apply.remote(unwrap, value=Typed(2))) == 2
 """
-if sys.version_info >= (3, 14):  # Annotations may name what only a type checker imports.
-    exec(DEFERRED)
+exec(DEFERRED)  # Annotations may name what only a type checker imports.
 zray.shutdown()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial, wraps
 from itertools import pairwise
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
+from typing import Any, SupportsIndex, TypeVar, cast
 
 try:
     import gymnasium
@@ -22,7 +22,7 @@ import numpy as np
 from gymnasium import spaces
 from gymnasium.error import AlreadyPendingCallError, ClosedEnvironmentError, NoAsyncCallError
 from gymnasium.spaces.utils import is_space_dtype_shape_equiv
-from gymnasium.vector import SyncVectorEnv
+from gymnasium.vector import AutoresetMode, SyncVectorEnv
 from gymnasium.vector.utils import batch_differing_spaces, batch_space, create_empty_array
 
 from zray import api, errors
@@ -34,15 +34,6 @@ from zray.state import cluster_resources
 from zray.util.gymnasium import factories
 from zray.util.gymnasium.factories import EnvFactory, Registry
 
-if TYPE_CHECKING:
-    from gymnasium.vector import AutoresetMode
-
-    _SyncVectorEnv = SyncVectorEnv[Any, Any]
-else:
-    _SyncVectorEnv = SyncVectorEnv  # It is generic only from gymnasium 1.4 on.
-
-_MODES: Any = getattr(gymnasium.vector, "AutoresetMode", None)
-"""None in gymnasium 1.0, which resets at the next step and has no reset_mask."""
 _ASYNC_PARAMETERS = (
     *("shared_memory", "copy", "context", "daemon", "worker", "observation_mode"),
     *("autoreset_mode", "max_concurrency"),
@@ -104,7 +95,7 @@ class _TrackedEnvs(list[Any]):
             yield self[index]
 
 
-class _EnvSlice(_SyncVectorEnv):
+class _EnvSlice(SyncVectorEnv[Any, Any]):
     """One actor's environments. Their infos are passed to the driver without being merged."""
 
     def _add_info(self, vector_infos: Any, env_info: dict[str, Any], env_num: int) -> Any:
@@ -332,14 +323,8 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
                 "worker: actors have no pipe to serve: put that code into a gymnasium.Wrapper",
                 option="worker",
             )
-        modes: dict[str, Any] = {"observation_mode": observation_mode}
-        if _MODES is not None:
-            self.autoreset_mode = modes["autoreset_mode"] = _MODES(autoreset_mode)
-        elif autoreset_mode != "NextStep":
-            raise errors.OptionError(
-                f"autoreset_mode={autoreset_mode!r} needs gymnasium 1.1 or newer",
-                option="autoreset_mode",
-            )
+        self.autoreset_mode = AutoresetMode(autoreset_mode)
+        modes = {"observation_mode": observation_mode, "autoreset_mode": self.autoreset_mode}
         self._parts = _partition(self.num_envs, num_actors, max_concurrency)
         self._pending_operation = ""
         self._refs: list[Any] = []
@@ -447,7 +432,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         if len(seeds) != self.num_envs:
             raise ValueError(f"{len(seeds)} seeds for {self.num_envs} environments")
         options = dict(options) if options is not None else None
-        mask = None if options is None or _MODES is None else options.pop("reset_mask", None)
+        mask = None if options is None else options.pop("reset_mask", None)
         if mask is not None and (
             getattr(mask, "dtype", None) != np.bool_
             or mask.shape != (self.num_envs,)
