@@ -11,7 +11,7 @@ import warnings
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from zray import errors
 from zray.client.asyncio_futures import asyncio_future_of
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from zray.session.batches import TaskBatch
     from zray.session.generators import Stream
 
-T = TypeVar("T")
+
+# A type parameter would be inferred as invariant, because the futures of a ref are.
 T_co = TypeVar("T_co", covariant=True)
 
 _current: Callable[[], CoreWorker] | None = None
@@ -40,7 +41,7 @@ def set_current(current: Callable[[], CoreWorker]) -> None:
     _current = current
 
 
-class ObjectRef[T_co]:
+class ObjectRef(Generic[T_co]):  # noqa: UP046
     """A reference to a value that may not have been computed yet.
 
     Pass it to zray.get() or ``await`` it to obtain the value, or pass it to a task or actor call as
@@ -493,7 +494,7 @@ class ObjectRefGenerator[T]:
         )
 
 
-class RefSequence(Sequence[ObjectRef[T]]):
+class RefSequence[T](Sequence[ObjectRef[T]]):
     """The result of ``f.map(items)``: a sequence of ObjectRefs that are created on access.
 
     zray.get() fetches the values of the whole sequence in bulk.

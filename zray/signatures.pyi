@@ -34,16 +34,12 @@ from collections.abc import (
 from typing import (
     Any,
     Concatenate,
-    Generic,
     Literal,
-    ParamSpec,
     Protocol,
     TypedDict,
-    TypeVar,
     Unpack,
     overload,
 )
-from typing import TypeVar as TypeVarWithDefault
 
 from zray import keyed_actors
 from zray.options.restart_policy import RestartPolicy
@@ -56,22 +52,6 @@ from zray.util.scheduling_strategies import (
     NodeLabelSchedulingStrategy,
     PlacementGroupSchedulingStrategy,
 )
-
-A = TypeVar("A")
-B = TypeVar("B")
-C = TypeVar("C")
-D = TypeVar("D")
-E = TypeVar("E")
-F = TypeVar("F")
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-V = TypeVar("V")
-ClassT = TypeVar("ClassT", bound=type)
-ActorT = TypeVar("ActorT", bound=type[Actor])
-InstanceT = TypeVar("InstanceT", bound=Actor)
-HandleT_co = TypeVarWithDefault("HandleT_co", covariant=True, default=Any)
-CallableT_co = TypeVar("CallableT_co", bound=Callable[..., Any], covariant=True)
 
 OneReturn = Literal[1, "streaming"] | None
 Retried = bool | Sequence[type[BaseException]]
@@ -165,7 +145,7 @@ class MethodKeywords(DeclaredKeywords, CallKeywords, total=False):
 
 # -------------------------------------------------------------------------------- remote callables
 
-class Submit[CallableT_co: Callable[..., Any]]:
+class Submit[CallableT: Callable[..., Any]]:
     """The type of `.remote`, which has the parameters and the return type of a callable.
 
     For a function from int to str, that callable is Callable[[int], ObjectRef[str]]. For an actor
@@ -175,13 +155,13 @@ class Submit[CallableT_co: Callable[..., Any]]:
     # `self` is matched against a Callable, because mypy does not solve A in Concatenate[A, P] from
     # a class that is generic in P itself.
     @overload
-    def __call__(
+    def __call__[**P, V](
         self: Submit[Callable[P, V]],
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> V: ...
     @overload
-    def __call__(
+    def __call__[A, **P, V](
         self: Submit[Callable[Concatenate[A, P], V]],
         a: A | ObjectRef[A],
         /,
@@ -189,7 +169,7 @@ class Submit[CallableT_co: Callable[..., Any]]:
         **kwargs: P.kwargs,
     ) -> V: ...
     @overload
-    def __call__(
+    def __call__[A, B, **P, V](
         self: Submit[Callable[Concatenate[A, B, P], V]],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -198,7 +178,7 @@ class Submit[CallableT_co: Callable[..., Any]]:
         **kwargs: P.kwargs,
     ) -> V: ...
     @overload
-    def __call__(
+    def __call__[A, B, C, **P, V](
         self: Submit[Callable[Concatenate[A, B, C, P], V]],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -208,7 +188,7 @@ class Submit[CallableT_co: Callable[..., Any]]:
         **kwargs: P.kwargs,
     ) -> V: ...
     @overload
-    def __call__(
+    def __call__[A, B, C, D, **P, V](
         self: Submit[Callable[Concatenate[A, B, C, D, P], V]],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -219,7 +199,7 @@ class Submit[CallableT_co: Callable[..., Any]]:
         **kwargs: P.kwargs,
     ) -> V: ...
     @overload
-    def __call__(
+    def __call__[A, B, C, D, E, **P, V](
         self: Submit[Callable[Concatenate[A, B, C, D, E, P], V]],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -231,7 +211,7 @@ class Submit[CallableT_co: Callable[..., Any]]:
         **kwargs: P.kwargs,
     ) -> V: ...
     @overload
-    def __call__(
+    def __call__[A, B, C, D, E, F, **P, V](
         self: Submit[Callable[Concatenate[A, B, C, D, E, F, P], V]],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -246,21 +226,21 @@ class Submit[CallableT_co: Callable[..., Any]]:
     # A fan-in: `total.remote(*refs)`. A function that accepts eight arguments of one type counts
     # as variadic, because mypy would match a one-argument function to a Protocol of `*args` too.
     @overload
-    def __call__(
+    def __call__[A, **P, V](
         self: Submit[Callable[Concatenate[A, A, A, A, A, A, A, A, P], V]], *args: A | ObjectRef[A]
     ) -> V: ...
 
-class SubmitEach[CallableT_co: Callable[..., Any]]:
+class SubmitEach[CallableT: Callable[..., Any]]:
     """The type of `.map`, which makes one call per item of one or more iterables."""
 
     @overload
-    def __call__(self: SubmitEach[Callable[[A], V]], items: Iterable[A]) -> Sequence[V]: ...
+    def __call__[A, V](self: SubmitEach[Callable[[A], V]], items: Iterable[A]) -> Sequence[V]: ...
     @overload
-    def __call__(
+    def __call__[A, B, V](
         self: SubmitEach[Callable[[A, B], V]], items: Iterable[A], more: Iterable[B], /
     ) -> Sequence[V]: ...
     @overload
-    def __call__(
+    def __call__[V](
         self: SubmitEach[Callable[..., V]],
         items: Iterable[Any],
         second: Iterable[Any],
@@ -269,23 +249,23 @@ class SubmitEach[CallableT_co: Callable[..., Any]]:
         *others: Iterable[Any],
     ) -> Sequence[V]: ...
 
-class SubmitItem[CallableT_co: Callable[..., Any]]:
+class SubmitItem[CallableT: Callable[..., Any]]:
     """The type of a batched method's `.remote`, which takes one item of each list.
 
     No type maps over parameters, so only the first three positional arguments are checked.
     """
 
     @overload
-    def __call__(self: SubmitItem[Callable[..., V]], **kwargs: Any) -> V: ...
+    def __call__[V](self: SubmitItem[Callable[..., V]], **kwargs: Any) -> V: ...
     @overload
-    def __call__(
+    def __call__[A, **P, V](
         self: SubmitItem[Callable[Concatenate[list[A], P], V]],
         a: A | ObjectRef[A],
         /,
         **kwargs: Any,
     ) -> V: ...
     @overload
-    def __call__(
+    def __call__[A, B, **P, V](
         self: SubmitItem[Callable[Concatenate[list[A], list[B], P], V]],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -293,7 +273,7 @@ class SubmitItem[CallableT_co: Callable[..., Any]]:
         **kwargs: Any,
     ) -> V: ...
     @overload
-    def __call__(
+    def __call__[A, B, C, **P, V](
         self: SubmitItem[Callable[Concatenate[list[A], list[B], list[C], P], V]],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -349,12 +329,12 @@ class BatchedMethod[**P, R, V]:
         self, *, num_returns: int, **options: Unpack[CallKeywords]
     ) -> BatchedMethod[P, R, list[ObjectRef[Any]]]: ...
 
-class ActorClass[CallableT_co: Callable[..., Any]]:
+class ActorClass[CallableT: Callable[..., Any]]:
     """A class decorated with `@remote`. Its `.remote` returns a handle, typed as an instance."""
 
     @property
-    def remote(self) -> Submit[CallableT_co]: ...
-    def options(self, **options: Unpack[ActorKeywords]) -> ActorClass[CallableT_co]: ...
+    def remote(self) -> Submit[CallableT]: ...
+    def options(self, **options: Unpack[ActorKeywords]) -> ActorClass[CallableT]: ...
     # No type can express the constants, static methods and class methods of the wrapped class.
     def __getattr__(self, name: str) -> Any: ...
 
@@ -369,14 +349,14 @@ class Actor:
     # These overloads repeat Submit's, because mypy would lose the parameters in a descriptor.
     @overload
     @classmethod
-    def remote(
+    def remote[**P, T](
         cls: Callable[P, T],
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> T: ...
     @overload
     @classmethod
-    def remote(
+    def remote[A, **P, T](
         cls: Callable[Concatenate[A, P], T],
         a: A | ObjectRef[A],
         /,
@@ -385,7 +365,7 @@ class Actor:
     ) -> T: ...
     @overload
     @classmethod
-    def remote(
+    def remote[A, B, **P, T](
         cls: Callable[Concatenate[A, B, P], T],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -395,7 +375,7 @@ class Actor:
     ) -> T: ...
     @overload
     @classmethod
-    def remote(
+    def remote[A, B, C, **P, T](
         cls: Callable[Concatenate[A, B, C, P], T],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -406,7 +386,7 @@ class Actor:
     ) -> T: ...
     @overload
     @classmethod
-    def remote(
+    def remote[A, B, C, D, **P, T](
         cls: Callable[Concatenate[A, B, C, D, P], T],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -418,7 +398,7 @@ class Actor:
     ) -> T: ...
     @overload
     @classmethod
-    def remote(
+    def remote[A, B, C, D, E, **P, T](
         cls: Callable[Concatenate[A, B, C, D, E, P], T],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -431,7 +411,7 @@ class Actor:
     ) -> T: ...
     @overload
     @classmethod
-    def remote(
+    def remote[A, B, C, D, E, F, **P, T](
         cls: Callable[Concatenate[A, B, C, D, E, F, P], T],
         a: A | ObjectRef[A],
         b: B | ObjectRef[B],
@@ -444,13 +424,15 @@ class Actor:
         **kwargs: P.kwargs,
     ) -> T: ...
     @classmethod
-    def options(cls: ClassT, **options: Unpack[ActorKeywords]) -> ActorClass[ClassT]: ...
+    def options[ClassT: type](
+        cls: ClassT, **options: Unpack[ActorKeywords]
+    ) -> ActorClass[ClassT]: ...
 
-class KeyedActors(keyed_actors.KeyedActors, Generic[HandleT_co]):
+class KeyedActors[HandleT = Any](keyed_actors.KeyedActors):
     """The handle of a key is an instance if the class derives from Actor, and otherwise Any."""
 
     @overload
-    def __init__(
+    def __init__[InstanceT: Actor](
         self: KeyedActors[InstanceT],  # pyright: ignore[reportInvalidTypeVarUse]
         cls: type[InstanceT],
         *,
@@ -473,7 +455,7 @@ class KeyedActors(keyed_actors.KeyedActors, Generic[HandleT_co]):
         request_ttl: float | None = None,
         **options: Any,
     ) -> None: ...
-    def __getitem__(self, key: Key) -> HandleT_co: ...
+    def __getitem__(self, key: Key) -> HandleT: ...
 
 # ------------------------------------------------------------------------------------- decorators
 
@@ -481,38 +463,40 @@ class RemoteDecorator(Protocol):
     """The decorator that `remote(...)` returns."""
 
     @overload
-    def __call__(self, target: ActorT, /) -> ActorT: ...
+    def __call__[ActorT: type[Actor]](self, target: ActorT, /) -> ActorT: ...
     @overload
-    def __call__(self, target: ClassT, /) -> ActorClass[ClassT]: ...
+    def __call__[ClassT: type](self, target: ClassT, /) -> ActorClass[ClassT]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, target: Callable[P, Iterator[R]], /
     ) -> RemoteFunction[P, ObjectRefGenerator[R]]: ...
     @overload
-    def __call__(self, target: Callable[P, R], /) -> RemoteFunction[P, ObjectRef[R]]: ...
+    def __call__[**P, R](self, target: Callable[P, R], /) -> RemoteFunction[P, ObjectRef[R]]: ...
 
 class SeveralReturnsDecorator(Protocol):
     """The decorator that `remote(num_returns=n)` returns. Its tasks return a list of refs."""
 
-    def __call__(self, target: Callable[P, Any], /) -> RemoteFunction[P, list[ObjectRef[Any]]]: ...
+    def __call__[**P](
+        self, target: Callable[P, Any], /
+    ) -> RemoteFunction[P, list[ObjectRef[Any]]]: ...
 
 class MethodDecorator(Protocol):
     """The decorator that `method(...)` returns."""
 
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /
     ) -> ActorMethod[P, Coroutine[Any, Any, R], ObjectRef[R]]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Any, P], AsyncIterator[R]], /
     ) -> ActorMethod[P, AsyncIterator[R], ObjectRefGenerator[R]]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Any, P], Iterator[R]], /
     ) -> ActorMethod[P, Iterator[R], ObjectRefGenerator[R]]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Any, P], R], /
     ) -> ActorMethod[P, R, ObjectRef[R]]: ...
 
@@ -520,29 +504,29 @@ class BatchedMethodDecorator(Protocol):
     """The decorator that `method(batch_size=n)` returns."""
 
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Any, P], Coroutine[Any, Any, Iterable[R]]], /
     ) -> BatchedMethod[P, Coroutine[Any, Any, Any], ObjectRef[R]]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Any, P], Iterable[R]], /
     ) -> BatchedMethod[P, Any, ObjectRef[R]]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Any, P], R], /
     ) -> BatchedMethod[P, R, ObjectRef[Any]]: ...
 
 class SeveralReturnsBatchedMethodDecorator(Protocol):
     """The decorator that `method(batch_size=n, num_returns=m)` returns."""
 
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Any, P], R], /
     ) -> BatchedMethod[P, R, list[ObjectRef[Any]]]: ...
 
 class SeveralReturnsMethodDecorator(Protocol):
     """The decorator that `method(num_returns=n)` returns."""
 
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Any, P], R], /
     ) -> ActorMethod[P, R, list[ObjectRef[Any]]]: ...
 

@@ -6,18 +6,15 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from zray.client import global_state
 from zray.client.task_context import RunningStep, running_step
 from zray.interrupts.reentrancy import calls_user_code
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
-
 
 @calls_user_code
-def step[**P, R](function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+def step[**P, R](function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
     """Call a function, and journal its result or exception before returning it.
 
     If the calling method runs again, after a crash or in a replay, it gets that outcome and the
@@ -47,11 +44,11 @@ def step[**P, R](function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwa
         )
     call = partial(function, *args, **kwargs)
     if global_state.in_stepper:
-        return cast("_R", global_state.replay_step(call))
+        return cast("R", global_state.replay_step(call))
     runtime = global_state.runtime_if_ready()
     recorder = None if runtime is None else runtime.hooks.recorder
     run = None if recorder is None else recorder.step_runner()
-    return cast("_R", (run or run_unrecorded)(call))
+    return cast("R", (run or run_unrecorded)(call))
 
 
 @calls_user_code

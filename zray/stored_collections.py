@@ -26,7 +26,7 @@ from datetime import date
 from hashlib import blake2b
 from itertools import takewhile
 from reprlib import recursive_repr
-from typing import Any, Protocol, Self, SupportsIndex, TypeVar, final, overload
+from typing import Any, Protocol, Self, SupportsIndex, final, overload
 from uuid import UUID
 
 from msgpack import ExtType
@@ -35,9 +35,6 @@ from zray import errors
 from zray.protocol.packing import packb
 from zray.serialization.blob import PLAIN
 
-T = TypeVar("T")
-K = TypeVar("K")
-V = TypeVar("V")
 Cell = int | bytes
 """The name of a cell."""
 _VALUE, _LINKS = b"v", b"l"
@@ -149,7 +146,7 @@ class StoredCollection:
 
 
 @final
-class StoredList(StoredCollection, MutableSequence[T]):
+class StoredList[T](StoredCollection, MutableSequence[T]):
     """A list in the state of a key, whose items are loaded on demand.
 
     An index, a short slice and a change at either end cost the same at any length. A change inside
@@ -332,7 +329,7 @@ class StoredList(StoredCollection, MutableSequence[T]):
 
 
 @final
-class StoredDict(StoredCollection, MutableMapping[K, V]):
+class StoredDict[K, V](StoredCollection, MutableMapping[K, V]):
     """A dict in the state of a key, whose items are loaded on demand.
 
     A lookup, an assignment and a deletion cost the same at any size. A change inside a value is
@@ -350,7 +347,7 @@ class StoredDict(StoredCollection, MutableMapping[K, V]):
     @overload
     def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), /) -> None: ...
     @overload
-    def __init__(
+    def __init__[T](
         self: StoredDict[str, T],
         items: Mapping[str, T] | Iterable[tuple[str, T]] = (),
         /,
@@ -492,7 +489,7 @@ class StoredDict(StoredCollection, MutableMapping[K, V]):
         self._restore(collection_id, cells)
 
 
-class _Keys(KeysView[K]):
+class _Keys[K](KeysView[K]):
     _mapping: StoredDict[K, Any]
 
     # The inherited iterators of the views would miss a change before their first step.
@@ -503,7 +500,7 @@ class _Keys(KeysView[K]):
         return reversed(self._mapping)
 
 
-class _Values(ValuesView[V]):
+class _Values[V](ValuesView[V]):
     _mapping: StoredDict[Any, V]
 
     def __iter__(self) -> Iterator[V]:
@@ -513,7 +510,7 @@ class _Values(ValuesView[V]):
         return (self._mapping[key] for key in reversed(self._mapping))
 
 
-class _Items(ItemsView[K, V]):
+class _Items[K, V](ItemsView[K, V]):
     _mapping: StoredDict[K, V]
 
     def __contains__(self, item: object) -> bool:

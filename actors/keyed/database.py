@@ -47,7 +47,6 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing
 from itertools import chain, islice
-from typing import TypeVar
 from zlib import crc32
 
 import lmdb
@@ -83,7 +82,6 @@ _COMPACTED_BYTES_MIN = knobs.tunes(4 << 20, tiny=1)
 """A smaller file keeps its free pages."""
 _PAUSE_BYTES_MAX = knobs.tunes(4 << 20)
 """All calls of a shard wait for a compaction. If it must copy more, it waits for the next start."""
-T = TypeVar("T")
 _FAILURES = (lmdb.Error, OSError, DamagedFileError)
 
 
@@ -138,7 +136,7 @@ class StateDatabase:
         # A copy-on-write file system needs space even to overwrite a page.
         self._with_space(lambda: self._pages.roll_back_to(generation))
 
-    def _with_space(self, write: Callable[[], T]) -> T:
+    def _with_space[T](self, write: Callable[[], T]) -> T:
         """Repeat an idempotent write for as long as the disk is full."""
         while True:
             try:

@@ -19,14 +19,12 @@ open, and False to block in every plain wait.
 from collections import Counter
 from collections.abc import Collection
 from enum import Enum, auto
-from typing import TypeVar
 
 from zray.protocol import knobs
 
 HELD_UP_S_MAX = knobs.waits(10.0)
 """The time for which the plain waits of a key's method hold up the other keys of its shard. The
 shard then warns, and interleaves until the wait ends."""
-T = TypeVar("T")
 
 
 class Mode(Enum):

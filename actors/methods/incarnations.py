@@ -9,7 +9,7 @@ a lock around lookup() and register().
 """
 
 from collections import OrderedDict
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from zray.protocol import knobs
 from zray.protocol.rows import ActorStart
@@ -27,9 +27,6 @@ class LiveActor(Protocol):
 
     actor: bytes
     incarnation: int
-
-
-A = TypeVar("A", bound=LiveActor)
 
 
 class Incarnations[A: LiveActor]:

@@ -6,7 +6,7 @@ committed first, together with a row that records the remaining work, so that th
 resume it.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -43,9 +43,6 @@ SLICE_BYTES = knobs.waits(256 << 10, tiny=1)
 
 _SCAN_STEP = knobs.tunes(50)
 """The rows that one scan of a slice loads."""
-
-
-RecordT = TypeVar("RecordT", bound=Record)
 
 
 def record_of[RecordT: Record](

@@ -6,7 +6,7 @@ A handler takes the node, the calling process and its RPC.
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -37,8 +37,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-R = TypeVar("R", bound=messages.Rpc)
-Handler = Callable[["Node", Process, R], None]
+type Handler[R: messages.Rpc] = Callable[[Node, Process, R], None]
 
 
 RPC_HANDLERS: dict[type[Message], Handler[Any]] = {

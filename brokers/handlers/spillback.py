@@ -5,7 +5,7 @@ their requesters, and produces this node's load reports.
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -58,7 +58,6 @@ messages to the node's inbox."""
 _SHARED_RPCS = frozenset((messages.Blocked, messages.Unblocked))
 """The RPCs that both nodes handle: the grantor accounts for the CPU, and the requester for the
 tasks."""
-M = TypeVar("M", bound=Message)
 _FROM_WORKER = Decoder([*WORK_MESSAGES, *WORK_RPCS])
 _START_ACTOR = Decoder([messages.StartActor])
 _START_ACTOR_KIND = bytes([kind_of(messages.StartActor)])

@@ -10,12 +10,8 @@ replica.
 """
 
 from collections import deque
-from typing import TypeVar
 
 from zray.protocol.ids import ProcessId
-
-Outgoing = TypeVar("Outgoing")
-"""An outgoing message of a process."""
 
 
 class LineageBarrier[Outgoing]:

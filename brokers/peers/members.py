@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate
 
 from msgspec import Struct
 
@@ -51,10 +51,6 @@ _CONGESTED_BYTES = knobs.waits(1 << 20)
 TASKS = b"tasks"
 """The sender of the tasks that this node gives to remote workers, and of their lineage. With turns
 of its own, that copy of their arguments would take half of a full link."""
-
-M = TypeVar("M", bound=PeerMessage)
-Q = TypeVar("Q", bound=Request)
-R = TypeVar("R", bound=Reply)
 
 
 class Member(Struct):
@@ -136,19 +132,21 @@ class Members(dict[NodeId, Member]):
 
     # -- handlers, which dispatch.py calls -------------------------------------------------------
 
-    def on(self, kind: type[M], handler: Callable[Concatenate[NodeId, M, ...], None]) -> None:
+    def on[M: PeerMessage](
+        self, kind: type[M], handler: Callable[Concatenate[NodeId, M, ...], None]
+    ) -> None:
         """Register the handler of a member's message. It also gets the payloads, as arguments."""
         assert kind not in self.handlers
         self.handlers[kind] = handler
 
-    def on_any_peer(
+    def on_any_peer[M: PeerMessage](
         self, kind: type[M], handler: Callable[Concatenate[Sender, M, ...], None]
     ) -> None:
         """Register the handler of a message whose sender needs a valid key, but no membership."""
         assert kind not in self.open_handlers
         self.open_handlers[kind] = handler
 
-    def spawn_on(
+    def spawn_on[M: PeerMessage](
         self, kind: type[M], handler: Callable[[NodeId, M], Coroutine[Any, None, None]]
     ) -> None:
         """Register a handler that may wait."""
@@ -158,7 +156,9 @@ class Members(dict[NodeId, Member]):
 
         self.on(kind, spawn)
 
-    def on_request(self, kind: type[Q], handler: Callable[[NodeId, Q], Awaitable[Reply]]) -> None:
+    def on_request[Q: Request](
+        self, kind: type[Q], handler: Callable[[NodeId, Q], Awaitable[Reply]]
+    ) -> None:
         """Register the coroutine that returns the reply to a member's request."""
 
         async def answer(peer: NodeId, message: Q) -> None:
@@ -214,7 +214,7 @@ class Members(dict[NodeId, Member]):
                 if node in self.barrier.waiting_bytes:
                     self.barrier.admit(node, partial(self.links.fence, member.link, sender))
 
-    async def request(
+    async def request[R: Reply](
         self, node: NodeId, message: Request, reply_type: type[R], timeout_s: float = math.inf
     ) -> R:
         """Send a request to a member, and return its reply.

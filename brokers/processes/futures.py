@@ -7,9 +7,7 @@ cancels a coroutine, so the owner of a Future must complete it even if a peer is
 """
 
 from collections.abc import Awaitable, Coroutine, Generator
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class Future[T]:

@@ -9,14 +9,12 @@ import math
 import select
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from zray.net.poller import READABLE
 from zray.net.wakeup_fd import WakeupFd
 
 from .futures import Future, resume, start
-
-T = TypeVar("T")
 
 SWEEP_S = 0.5
 """The interval of the components' periodic work, which thus shares one wakeup."""
@@ -157,7 +155,7 @@ class Loop:
         self.call_at(self.now + seconds, future.complete)
         await future
 
-    async def wait_for(self, work: Awaitable[T], timeout_s: float, error: Exception) -> T:
+    async def wait_for[T](self, work: Awaitable[T], timeout_s: float, error: Exception) -> T:
         """Return the result of some work, or raise `error` and leave the work running."""
         if timeout_s == math.inf:
             return await work

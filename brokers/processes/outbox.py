@@ -5,14 +5,10 @@ send(). The I/O layer carries everything out in the order in which it was added,
 machine controls the order of messages.
 """
 
-from typing import TypeVar
-
 from msgspec import Struct
 
 from zray.protocol import messages
 from zray.protocol.codec import Message
-
-Command = TypeVar("Command")
 
 
 class Notify(Struct):

@@ -8,15 +8,13 @@ import time
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
 
 from zray.protocol import knobs
 
 from ..processes.futures import Future
 from ..processes.loop import Loop
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 """A computation that yields wherever it may be paused, and returns a T."""
 
 SLICE_S = 0.003
@@ -33,7 +31,7 @@ class TimeSlicer:
         self._turns: deque[Future[None]] = deque()
         self._is_scheduling = False
 
-    async def run(self, steps: Steps[T]) -> T:
+    async def run[T](self, steps: Steps[T]) -> T:
         """Return the result of a computation. One that never yields does not wait."""
         while True:
             try:

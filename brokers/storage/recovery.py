@@ -10,7 +10,6 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from zray.errors import GcsError
 
@@ -18,11 +17,10 @@ from .store import DamagedError
 
 _log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 _SALVAGE_S = 60.0
 
 
-def open_with_recovery[T](path: Path, open_store: Callable[[], _T], *, salvage: bool = True) -> _T:
+def open_with_recovery[T](path: Path, open_store: Callable[[], T], *, salvage: bool = True) -> T:
     """Return `open_store()`. If it finds damage, recover the directory and call it again.
 
     Args:

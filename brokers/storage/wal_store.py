@@ -42,7 +42,7 @@ from contextlib import AbstractContextManager, nullcontext
 from heapq import merge
 from itertools import islice
 from pathlib import Path
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from msgspec import Struct, field
 
@@ -59,7 +59,6 @@ from .watch_history import HISTORY_BYTES_MAX, HISTORY_LEN_MAX, History, HistoryW
 
 _log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 ENTRIES_BYTES_MAX = knobs.rebuilds(16 << 20, tiny=1024)
 """The size limit of the in-memory log. A follower that lags further gets a snapshot."""
@@ -473,7 +472,7 @@ class WalStore:
         with self._lock:
             return self._active, self._flushing
 
-    def _read(self, read: Callable[[], _T]) -> _T:
+    def _read[T](self, read: Callable[[], T]) -> T:
         """Read the tables, and reopen them if a failed write has left them stuck."""
         try:
             return read()

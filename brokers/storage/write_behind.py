@@ -7,7 +7,6 @@ refuses commits, as the disk does. Data that must survive this process has to be
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from zray.errors import GcsError, GcsUnavailableError
 from zray.protocol import knobs
@@ -20,8 +19,6 @@ _log = logging.getLogger(__name__)
 BUFFER_BYTES_MAX = knobs.raises(256 << 20)
 """The writes to its own tables that a node keeps in memory while its disk is full. Further ones
 raise GcsUnavailableError."""
-
-_T = TypeVar("_T")
 
 
 class WriteBehind:
@@ -142,7 +139,7 @@ class WriteBehind:
         entries = tuple(rows if limit is None else rows[:limit])
         return ScanResult(self.revision, entries, more=len(entries) < len(rows))
 
-    def with_reopen(self, operation: Callable[[], _T]) -> _T:
+    def with_reopen[T](self, operation: Callable[[], T]) -> T:
         """Call `operation`. If a failed write has left the store stuck, reopen it and retry."""
         try:
             return operation()

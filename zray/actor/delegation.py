@@ -6,7 +6,7 @@ the cluster therefore creates the driver's detached actors and changes its place
 
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from zray import errors
 from zray.client import global_state
@@ -16,8 +16,6 @@ from zray.protocol.autoscaling import LASTING
 from zray.protocol.ids import NodeId, ObjectId, node_of
 from zray.refs import ObjectRef, restore
 from zray.remote_function import RemoteFunction
-
-T = TypeVar("T")
 
 
 def call_in_cluster[T](

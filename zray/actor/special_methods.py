@@ -8,11 +8,9 @@ reaches __getattr__. For those names, ``handle.__repr__()`` stays local and
 
 import inspect
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from zray.protocol.method_names import DISCONNECT_HOOK
-
-C = TypeVar("C", bound=type)
 
 _NOT_REMOTE = frozenset(
     (

@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Generator, Iterable, Iterator, 
 from contextlib import contextmanager
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from zray import errors
 from zray.interrupts.locks import interrupt_safe
@@ -41,9 +41,6 @@ _PICKLE = outcome.PICKLE
 
 class _Ref(Protocol):
     key: RefKey
-
-
-R = TypeVar("R", bound=_Ref)
 
 
 class Getter:
@@ -190,7 +187,7 @@ class Getter:
                 self._raise_first(keys)
         return True
 
-    def await_next(self, ref: R, others: list[R]) -> R:
+    def await_next[R: _Ref](self, ref: R, others: list[R]) -> R:
         """Wait for a ref and return it; or return another one that has failed meanwhile."""
         with self._watch_for_error(lambda: {other.key for other in others}) as error_waiter:
             while not self._waiter.is_ready(ref.key):

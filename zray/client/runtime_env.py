@@ -5,7 +5,7 @@ runtime_env_upload.py is imported only if there are files to upload.
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from zray.client.core_worker import CoreWorker
 from zray.host.paths import import_paths
@@ -21,8 +21,6 @@ from zray.protocol.runtime_env import (
     merge_runtime_env,
     parts_of,
 )
-
-Options = TypeVar("Options", TaskOptions, ActorOptions)
 
 
 def env_vars_for(

@@ -7,7 +7,7 @@ value stays private to this process until its reference escapes or the node asks
 import threading
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.client.buffer_pool import BufferPool
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from zray.store.segment import Segment
     from zray.store.views import CachedView
 
-Ref = TypeVar("Ref")
 _STORED = outcome.STORED
 _stored_location = lru_cache(maxsize=knobs.memoized(1024))(outcome.stored_location)
 """Locations repeat, because objects are read again and extents are reused."""
@@ -87,7 +86,7 @@ class StoreClient:
     # -- writing ---------------------------------------------------------------------------------
 
     @interrupt_safe
-    def put(self, value: Any, make_ref: Callable[[int], Ref]) -> Ref:
+    def put[Ref](self, value: Any, make_ref: Callable[[int], Ref]) -> Ref:
         """Store a value as a new private object, and return a reference to it.
 
         `make_ref` creates the reference from the object's number. It runs before the value is

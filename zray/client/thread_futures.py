@@ -11,7 +11,7 @@ import queue
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.client.sender import Sender
@@ -22,13 +22,12 @@ if TYPE_CHECKING:
     from zray.client.hooks import EmbeddingLoop
     from zray.refs import ObjectRef
 
-T = TypeVar("T")
 _Work = Callable[[], "CoreWorker | None"]
 """A job for the futures thread. It returns the client to flush if it may have submitted tasks."""
 _JOIN_S = 5.0
 
 
-class RefFuture(concurrent.futures.Future[T]):
+class RefFuture[T](concurrent.futures.Future[T]):
     """A future for the value of a ref. Timeouts are in seconds; None and infinity wait forever."""
 
     _unretrieved: ObjectRef[Any] | None = None
@@ -109,7 +108,7 @@ class RefFuture(concurrent.futures.Future[T]):
             self._unretrieved = ref
 
 
-class LoopFuture(RefFuture[T]):
+class LoopFuture[T](RefFuture[T]):
     """A future in a session that an embedding loop drives. The loop resolves it.
 
     A waiting thread reads the transport itself, as in get(), because it may be the loop's thread.

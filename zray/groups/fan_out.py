@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zray.client import global_state
 from zray.client.arguments import Arguments, encode_arguments
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from zray.client.slab import Slab
     from zray.protocol.arguments import ArgumentRecord
 
-T = TypeVar("T")
 _SMALL_BYTES_MAX = knobs.tunes(1024, tiny=16)
 """Larger values are encoded once for all receivers."""
 _ATOM_BYTES = 16

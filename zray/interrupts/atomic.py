@@ -6,9 +6,7 @@ Every step must be a function implemented in C. The package's docstring explains
 from collections import deque
 from collections.abc import Callable
 from operator import call
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 run_all = deque[object](maxlen=0).extend
 called: Any = call

@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Concatenate, ParamSpec, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Concatenate, Protocol, cast
 
 if TYPE_CHECKING:
 
@@ -23,15 +23,9 @@ if TYPE_CHECKING:
 else:
     from _thread import RLock as _RLock
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 class _Interruptible(Protocol):
     def after_interrupt(self) -> None: ...
-
-
-S = TypeVar("S", bound=_Interruptible)
 
 
 class OwnedRLock(_RLock):

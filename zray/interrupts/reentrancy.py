@@ -3,7 +3,6 @@
 import os
 from collections.abc import Callable
 from types import CodeType, FrameType
-from typing import TypeVar
 
 REENTRANT = (
     "a finalizer or signal handler waits for zray, but it has interrupted zray in this thread,"
@@ -11,7 +10,6 @@ REENTRANT = (
     " thread"
 )
 
-F = TypeVar("F", bound=Callable[..., object])
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 _user_code_callers: set[CodeType] = set()

@@ -9,11 +9,9 @@ import errno
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 _RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _PAUSE_S = 0.01
-T = TypeVar("T")
 
 
 def is_resource_error(error: OSError) -> bool:

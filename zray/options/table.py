@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from functools import cache
-from typing import Any, ClassVar, Literal, Self, TypeVar
+from typing import Any, ClassVar, Literal, Self
 
 from zray.errors import OptionError, OptionTypeError
 from zray.protocol.accelerators import DEVICE_RESOURCES
@@ -447,10 +447,7 @@ class _Options:
             object.__setattr__(self, name, value)
 
 
-_Record = TypeVar("_Record", bound=type[_Options])
-
-
-def _loads_older_pickles[Record: type[_Options]](cls: _Record) -> _Record:
+def _loads_older_pickles[Record: type[_Options]](cls: Record) -> Record:
     """Give a record a __setstate__ that fills in the defaults of fields added since a release.
 
     A base class cannot provide the method: dataclass(frozen=True, slots=True) would override it.

@@ -11,7 +11,7 @@ in ``since``, and is sent only once the cluster version has reached that.
 
 import re
 from collections.abc import Callable, Iterable
-from typing import Any, ClassVar, TypeVar, Union
+from typing import Any, ClassVar, Union
 
 import msgspec
 from msgspec import Struct
@@ -40,8 +40,6 @@ class Message(Struct, array_like=True, tag_field="_kind"):
     """Whether it answers a message of that version, whose sender may have seen the raise first."""
 
 
-M_co = TypeVar("M_co", bound=Message, covariant=True)
-
 _MALFORMED = (msgspec.DecodeError, RecursionError)
 
 
@@ -57,7 +55,7 @@ def name_of(message_type: type[Message]) -> str:
     return re.sub("(?<=[a-z])(?=[A-Z])", "_", message_type.__name__).upper()
 
 
-def kinds_of[M_co: Message](base: type[M_co]) -> list[type[M_co]]:
+def kinds_of[M: Message](base: type[M]) -> list[type[M]]:
     """Return the messages that derive from a base class."""
     own = [base] if type(base.__struct_config__.tag) is int else []
     return own + [kind for each in base.__subclasses__() for kind in kinds_of(each)]
@@ -108,24 +106,24 @@ class _Head(Row):
     kind: int
 
 
-class Decoder[M_co: Message]:
+class Decoder[M: Message]:
     """Decodes the messages that one receiver accepts."""
 
-    def __init__(self, accepted: Iterable[type[M_co]]) -> None:
+    def __init__(self, accepted: Iterable[type[M]]) -> None:
         self._by_kind = {kind_of(each): each for each in accepted}
         union: Any = Union
-        self._decode: Callable[[bytes], M_co] = msgspec.msgpack.Decoder(
+        self._decode: Callable[[bytes], M] = msgspec.msgpack.Decoder(
             union[tuple(self._by_kind.values())]
         ).decode
 
-    def decode(self, header: bytes) -> M_co:
+    def decode(self, header: bytes) -> M:
         """Return a valid message, or raise RemoteProtocolError."""
         try:
             return self._decode(header)
         except _MALFORMED as error:
             raise RemoteProtocolError(self._describe(header, error)) from None
 
-    def type_of(self, header: bytes) -> type[M_co] | None:
+    def type_of(self, header: bytes) -> type[M] | None:
         """Return the class of an accepted message, even if its fields are invalid."""
         try:
             return self._by_kind.get(msgspec.msgpack.decode(header, type=_Head).kind)

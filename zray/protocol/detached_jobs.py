@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from zray.errors import GcsError
 
@@ -26,7 +26,6 @@ CONTEXT_VARIABLE = "ZRAY_DETACHED_JOB"
 """The environment variable with a driver's JobContext, as JSON."""
 _JOB_FORMAT, _SPEC_FORMAT = 1, 2
 """Each format appends fields with defaults. A JobSpec of format 1 ends with `retries`."""
-_Record = TypeVar("_Record")
 
 
 def default_namespace(job_id: str) -> str:
@@ -116,7 +115,7 @@ class DetachedJob(NamedTuple):
         return job
 
 
-def _unpack[Record](record: Callable[..., _Record], packed: bytes, latest: int) -> _Record:
+def _unpack[Record](record: Callable[..., Record], packed: bytes, latest: int) -> Record:
     try:
         version, *fields = unpackb(packed, unicode_errors="surrogateescape")
         if not 1 <= version <= latest:

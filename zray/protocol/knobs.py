@@ -21,9 +21,6 @@ the two environment variables below. They are not options, and may change in any
 import os
 import sys
 from types import FrameType
-from typing import TypeVar
-
-_Number = TypeVar("_Number", int, float)
 
 VALUES_VARIABLE = "_ZRAY_TEST_KNOBS"
 """Replaces limits, as in `zray.protocol.limits.CALLS_MAX=2,zray.brokers.cluster._NODES_MAX=1`."""
@@ -44,7 +41,7 @@ def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals["__spec__"].name)
 
 
-def _declare[Number: (int, float)](value: _Number, *, tiny: _Number | None = None) -> _Number:
+def _declare[Number: (int, float)](value: Number, *, tiny: Number | None = None) -> Number:
     """Return ``value``, unless a test has replaced the constant that is being assigned.
 
     Args:

@@ -4,7 +4,7 @@ A receiver that refuses a message fails those, because no answer would ever come
 that name them must be valid here.
 """
 
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Raw
@@ -15,7 +15,6 @@ from .ids import RETURN_INDEX_MAX
 from .limits import MAP_CHUNK_TASKS
 
 _Item = Annotated[int, Meta(ge=0, le=MAP_CHUNK_TASKS)]
-H = TypeVar("H", bound=Row)
 
 
 class _BatchHead(Row):

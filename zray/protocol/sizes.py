@@ -5,14 +5,12 @@ raises an error that names the value instead.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from zray.errors import OptionError
 
 from . import knobs
 from .limits import OPTION_BYTES_MAX
-
-T = TypeVar("T")
 
 
 def size_of(value: Any) -> int:

@@ -7,7 +7,7 @@ the session's lock.
 from collections.abc import Callable, Collection, Hashable, Iterable
 from itertools import islice
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from zray.protocol import knobs, outcome
 from zray.protocol.ids import object_id, task_number_of
@@ -19,7 +19,6 @@ from .reference_counter import RefKey
 from .routes import ActorCall, ActorRoute
 from .session import Session
 
-T = TypeVar("T")
 Row = dict[str, Any]
 
 AWAITED_MAX = knobs.counts(16)

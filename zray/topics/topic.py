@@ -4,7 +4,7 @@ import logging
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from zray import errors
 from zray.actor import ActorHandle, ActorMethod
@@ -26,7 +26,6 @@ from .publisher import Publisher, dropped, encoded_key
 from .stored_subscriptions import storing
 from .subscriptions import Row, digest
 
-T = TypeVar("T")
 _log = logging.getLogger("zray")
 _RETRY_S = 1.0
 
@@ -180,7 +179,7 @@ class Topic:
 
         return self._observe_change("unsubscribe", method, encoded, remove)
 
-    def _observe_change(
+    def _observe_change[T](
         self, label: str, method: ActorMethod, prefix: bytes | None, change: Callable[[], T]
     ) -> T:
         """Return change(), which a replay or a retry of the caller does not call again."""

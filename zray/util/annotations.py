@@ -7,9 +7,7 @@ import functools
 import inspect
 import warnings
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class RayDeprecationWarning(DeprecationWarning):
@@ -34,7 +32,7 @@ def Deprecated(*args: Any, message: str = "", warning: bool = False) -> Any:
     """Mark an API as deprecated. With ``warning=True``, each call issues a warning."""
     note = f"Deprecated: {message}" if message else "Deprecated."
 
-    def mark(target: T) -> T:
+    def mark[T](target: T) -> T:
         _append_note(target, note)
         return _with_warning(target, message) if warning else target
 
@@ -42,7 +40,7 @@ def Deprecated(*args: Any, message: str = "", warning: bool = False) -> Any:
 
 
 def _decorator(args: tuple[Any, ...], note: str) -> Any:
-    def mark(target: T) -> T:
+    def mark[T](target: T) -> T:
         return _append_note(target, note)
 
     return mark(args[0]) if args else mark

@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from concurrent.futures.process import BrokenProcessPool
 from functools import partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zray import api, errors
 from zray.client import global_state
@@ -31,8 +31,6 @@ from zray.util.worker_globals import WorkerGlobals, with_addresses
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _IDLE_S = 0.05
 """The idle time after which the thread exits, so that a missing shutdown() delays nothing."""
@@ -100,7 +98,7 @@ class _ExitError(Exception):
     """Carries a SystemExit to the future. Raising that directly would end the worker."""
 
 
-class _Future(RefFuture[T]):
+class _Future[T](RefFuture[T]):
     """A future that raises the same errors as one of ProcessPoolExecutor."""
 
     def set_exception(self, exception: BaseException | None) -> None:
@@ -216,7 +214,7 @@ class Executor(concurrent.futures.Executor):
 
     # -- calls ---------------------------------------------------------------------------------
 
-    def submit(
+    def submit[**P, T](
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> concurrent.futures.Future[T]:
         """Schedule ``fn(*args, **kwargs)`` to run on the cluster, and return its future.
@@ -251,7 +249,7 @@ class Executor(concurrent.futures.Executor):
             self._changed.notify_all()
         return [call.future for call in calls]
 
-    def map(
+    def map[T](
         self,
         fn: Callable[..., T],
         *iterables: Iterable[Any],

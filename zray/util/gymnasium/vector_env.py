@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial, wraps
 from itertools import pairwise
 from numbers import Integral
-from typing import Any, SupportsIndex, TypeVar, cast
+from typing import Any, SupportsIndex, cast
 
 try:
     import gymnasium
@@ -40,7 +40,6 @@ _ASYNC_PARAMETERS = (
 )
 """The parameters of AsyncVectorEnv after env_fns, in order."""
 
-_Init = TypeVar("_Init", bound=Callable[..., None])
 Info = tuple[int, dict[str, Any]]
 """The index of an environment and its info dict."""
 
@@ -259,7 +258,7 @@ def _concatenate(space: Any, parts: Sequence[Any]) -> Any:
     return tuple(value for part in parts for value in part)
 
 
-def _with_async_order[Init: Callable[..., None]](init: _Init) -> _Init:
+def _with_async_order[Init: Callable[..., None]](init: Init) -> Init:
     """Accept the positional arguments of AsyncVectorEnv too. They begin with a bool."""
 
     @wraps(init)
