@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
+from zray.actor import ActorHandle
 from zray.client.global_state import init, is_initialized, runtime, runtime_if_ready, shutdown
 from zray.options.timeout import seconds
 from zray.protocol import knobs, messages
@@ -16,7 +17,6 @@ from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization.blob import EncodedSnapshot
 
 if TYPE_CHECKING:
-    from zray.actor import ActorHandle
     from zray.client.core_worker import CoreWorker
 
 _FAST_WAIT_REFS_MAX = knobs.tunes(64, tiny=1)
@@ -261,7 +261,6 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
         delete_state: if true, also delete the files of a durable actor, which may be dead already.
             Otherwise they stay, and creating the actor again resumes it.
     """
-    from zray.actor import ActorHandle as Handle
     from zray.actor.kill import kill_actor
 
     _check_bool("no_restart", no_restart)
@@ -269,7 +268,7 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
     if (kill_group := getattr(type(actor), "_kill_group", None)) is not None:
         kill_group(actor, kill, no_restart, delete_state)
         return
-    if not isinstance(actor, Handle):
+    if not isinstance(actor, ActorHandle):
         raise errors.OptionTypeError(
             f"zray.kill() takes an actor handle, not {actor!r}: use zray.cancel() for tasks",
             option="actor",

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def zray_cluster() -> Iterator[Cluster]:
+def zray_cluster() -> Iterator["Cluster"]:  # noqa: UP037
     """Yield an empty zray.testing.Cluster. After the test, disconnect and stop its nodes."""
     from zray.testing import Cluster
 

@@ -50,7 +50,7 @@ class ObjectRef(Generic[T_co]):  # noqa: UP046
 
     __slots__ = ("__weakref__", "client", "key")
 
-    def __init__(self, client: CoreWorker, key: int | bytes) -> None:
+    def __init__(self, client: "CoreWorker", key: int | bytes) -> None:  # noqa: UP037
         self.client = client
         self.key = key
 
@@ -112,7 +112,7 @@ class ObjectRef(Generic[T_co]):  # noqa: UP046
     def __reduce__(self) -> tuple[Any, ...]:
         return (restore, (self.id,)) if self.escape() else (_restore_plain, (_current, self.id))
 
-    def check_session(self, client: CoreWorker) -> None:
+    def check_session(self, client: "CoreWorker") -> None:  # noqa: UP037
         """Raise if the ref belongs to an earlier, closed session instead of ``client``'s."""
         if self.client is not client:
             self.client.connection.check_usable()
@@ -353,7 +353,7 @@ class ObjectRefGenerator[T]:
     stops the task. If the task raises or its worker dies, a final ref holds the error.
     """
 
-    def __init__(self, client: CoreWorker, number: int, stream: Stream) -> None:
+    def __init__(self, client: "CoreWorker", number: int, stream: "Stream") -> None:  # noqa: UP037
         self._client = client
         self._stream = stream
         self._completion: ObjectRef[Any] = ObjectRef(client, number)
@@ -500,7 +500,7 @@ class RefSequence[T](Sequence[ObjectRef[T]]):
     zray.get() fetches the values of the whole sequence in bulk.
     """
 
-    def __init__(self, client: CoreWorker, batches: list[TaskBatch]) -> None:
+    def __init__(self, client: "CoreWorker", batches: "list[TaskBatch]") -> None:  # noqa: UP037
         self.client = client
         self.batches = batches
         *self._starts, self._count = accumulate((batch.count for batch in batches), initial=0)

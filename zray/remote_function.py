@@ -20,6 +20,7 @@ from zray.client.function_table import loading_code
 from zray.client.method_signature import positional_bounds
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
+from zray.dag import FunctionNode
 from zray.options.table import TaskOptions, holds_devices
 from zray.protocol import knobs, specs
 from zray.protocol.packing import packb
@@ -39,7 +40,6 @@ from zray.session.batches import TaskClass
 
 if TYPE_CHECKING:
     from zray.client.arguments import Arguments
-    from zray.dag import FunctionNode
     from zray.serialization.closure_tasks import ClosureFamily
 
 _VARIANTS_MAX = knobs.rebuilds(256, tiny=1)
@@ -432,8 +432,6 @@ class RemoteFunction(CalledWithOptions):
 
     def bind(self, /, *args: Any, **kwargs: Any) -> FunctionNode:
         """Return a DAG node that submits the task when the graph is executed."""
-        from zray.dag import FunctionNode
-
         return FunctionNode(self.remote, args, kwargs)
 
     def map(self, items: Iterable[Any], *others: Iterable[Any]) -> Sequence[ObjectRef[Any]]:

@@ -1,8 +1,10 @@
 """Tests the names that `import zray` exports, and the cost of the import."""
 
+import inspect
 import json
 import pickle
 import pkgutil
+import pydoc
 import re
 import subprocess
 import sys
@@ -59,6 +61,29 @@ def test_a_wrong_name_points_to_the_module_that_has_it():
             assert pkgutil.resolve_name(str(raised.value).split()[-1])
     with pytest.raises(AttributeError, match=r"it is zray\.util\.queue\.Queue$"):
         zray.util.Queue
+
+
+def test_every_public_function_class_and_method_has_a_signature_and_help():
+    """inspect.signature() evaluates annotations, and fails on a name under TYPE_CHECKING."""
+    import zray
+    from scripts.docs_api import PARTS
+
+    names = {f"{part.module}:{name}" for part in PARTS for name in part.names}
+    names |= {f"zray:{name}" for name in zray.__all__}
+    names |= {f"zray.{at}:{name}" for at, text in zray._NAMES_IN.items() for name in text.split()}
+    problems = []
+    for name in sorted(names):
+        value = pkgutil.resolve_name(name)
+        assert pydoc.render_doc(value)
+        members = inspect.getmembers(value) if isinstance(value, type) else [("", value)]
+        for member, function in members:
+            is_private = member.startswith("_") and not member.endswith("__")
+            if (inspect.isfunction(function) or inspect.ismethod(function)) and not is_private:
+                try:
+                    inspect.signature(function)
+                except NameError as error:
+                    problems.append(f"{name} {member}: {error}. Import that name, or quote it")
+    assert not problems, report(problems)
 
 
 def test_python_adds_no_guess_to_the_advice_for_a_wrong_name():

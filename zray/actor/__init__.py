@@ -14,7 +14,7 @@ import inspect
 import time
 from functools import cached_property, partial
 from types import FunctionType, GenericAlias, SimpleNamespace
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
@@ -36,6 +36,7 @@ from zray.client.function_table import loading_code
 from zray.client.method_signature import parameters_of
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
+from zray.dag import ClassNode
 from zray.errors import ActorExit
 from zray.options.table import ActorOptions, MethodOptions, holds_devices
 from zray.protocol import knobs
@@ -51,9 +52,6 @@ from zray.remote_function import (
 from zray.serialization import script_catalog
 from zray.serialization.annotations import signature_of
 from zray.serialization.reducers import copy_function
-
-if TYPE_CHECKING:
-    from zray.dag import ClassNode
 
 METHOD_OPTIONS = "__zray_method_options__"
 _ACTOR_CLASS = "__zray_actor_class__"
@@ -283,8 +281,6 @@ class ActorClass(CalledWithOptions):
 
     def bind(self, /, *args: Any, **kwargs: Any) -> ClassNode:
         """Return a DAG node that creates the actor when the graph is executed."""
-        from zray.dag import ClassNode
-
         return ClassNode(self.remote, args, kwargs)
 
     @property

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import GenericAlias
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from zray import errors
 from zray.actor.special_methods import SHADOWED, with_special_methods
@@ -17,6 +17,7 @@ from zray.client.name_lookup import find_actor
 from zray.client.prepared_calls import PreparedCall, Target
 from zray.client.ray_ids import ActorID
 from zray.client.task_context import running_step
+from zray.dag import ClassMethodNode
 from zray.options.table import MethodOptions
 from zray.protocol import knobs, method_names
 from zray.protocol.codec import convert
@@ -37,9 +38,6 @@ from zray.remote_function import (
 )
 from zray.serialization.reducers import reducers_of_refs
 from zray.session.routes import DEAD, ActorRoute
-
-if TYPE_CHECKING:
-    from zray.dag import ClassMethodNode
 
 _SYSTEM_METHODS: dict[str, MethodSpec] = {
     name: MethodSpec(1, 0, "") for name in ("__ray_ready__", "__ray_call__", "__ray_terminate__")
@@ -354,8 +352,6 @@ class ActorMethod(CalledWithOptions):
 
     def bind(self, /, *args: Any, **kwargs: Any) -> ClassMethodNode:
         """Return a DAG node that calls the method when the graph is executed."""
-        from zray.dag import ClassMethodNode
-
         return ClassMethodNode(self.remote, args, kwargs)
 
     def _spec(self) -> list[Any]:

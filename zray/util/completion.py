@@ -81,7 +81,7 @@ def _yield_ready(
 
 
 def map_unordered(
-    fn: RemoteFunction[..., Any],
+    fn: "RemoteFunction[..., Any]",  # noqa: UP037
     items: Iterable[Any],
     *,
     backpressure_size: int | None = 100,

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import zray
 from zray import errors
@@ -24,10 +24,8 @@ from zray.protocol import messages
 from zray.protocol.limits import OPTION_BYTES_MAX as OPTION_BYTES_MAX  # A released name.
 from zray.protocol.sizes import check_option_size
 from zray.protocol.units import RESOURCE_UNITS, to_units
+from zray.refs import ObjectRef
 from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
-
-if TYPE_CHECKING:
-    from zray.refs import ObjectRef
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 
