@@ -1,7 +1,7 @@
 """Runs the smoke suite on every supported platform: `scripts/test --platforms [NAME…]`.
 
 Each platform gets a new virtual environment with a wheel of this tree and all its extras, and runs
-the programs of tests/smoke/programs. micromamba provides the interpreters of conda-forge. A
+the programs of tests/smoke/programs. micromamba provides the interpreter of conda-forge. A
 platform that cannot be set up for lack of it is reported as skipped, which is a failure if CI is
 set.
 """
@@ -13,7 +13,7 @@ import sys
 import tempfile
 import time
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,16 +33,14 @@ class Platform:
     """One way to install and run zray; by default with this interpreter, as the current user."""
 
     name: str
-    conda_packages: tuple[str, ...] = ()
+    is_conda: bool = False
     folder: str = "project"
-    is_free_threaded: bool = False
     is_unprivileged: bool = False
 
 
 PLATFORMS = (
     # Another user may be unable to run this interpreter. conda-forge's also lacks system calls.
-    Platform("non-root", (_CONDA_PYTHON,), is_unprivileged=True),
-    Platform("free-threaded", (_CONDA_PYTHON, "python-freethreading"), is_free_threaded=True),
+    Platform("non-root", is_conda=True, is_unprivileged=True),
     Platform("odd-path", folder="my prójekt 世界"),
 )
 
@@ -95,10 +93,10 @@ def build_wheel(folder: Path) -> Path:
 def install(platform: Platform, folder: Path, wheel: Path) -> Path:
     """Make the platform's virtual environment, and return its interpreter."""
     base: str | Path = sys.executable
-    if platform.conda_packages:
+    if platform.is_conda:
         base = folder / "conda/bin/python"
         create = ["micromamba", "create", "--yes", "--override-channels", "-c", "conda-forge"]
-        run([*create, "--prefix", folder / "conda", *platform.conda_packages])
+        run([*create, "--prefix", folder / "conda", _CONDA_PYTHON])
     run([base, "-m", "venv", folder / "venv"])
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     constraints = ROOT / "scripts/lib/versions.txt"
@@ -119,9 +117,6 @@ def run_programs(platform: Platform, folder: Path, python: Path) -> None:
     options: dict[str, Any] = {}
     if platform.is_unprivileged and os.geteuid() == 0:
         options = {"user": _NOBODY, "group": _NOBODY, "extra_groups": []}
-    if platform.is_free_threaded:
-        check_refusal(python, inherited)
-        inherited["PYTHON_GIL"] = "1"
     for program in sorted(PROGRAMS.glob("*.py")):
         home = folder / program.stem
         home.mkdir()
@@ -132,19 +127,8 @@ def run_programs(platform: Platform, folder: Path, python: Path) -> None:
         run([python, home / "program.py"], cwd=home, env=environment, **options)
 
 
-def check_refusal(python: Path, environment: Mapping[str, str]) -> None:
-    """Raise StepError unless zray refuses to run without the GIL, and says so."""
-    try:
-        run([python, "-P", "-c", "import zray; zray.init('local')"], env=environment)
-    except StepError as error:
-        if "NodeStartError: zray does not support free-threaded" in str(error):
-            return
-        raise
-    raise StepError("zray has started without the GIL")
-
-
 def check(platform: Platform, wheel: Path) -> Outcome:
-    if platform.conda_packages and shutil.which("micromamba") is None:
+    if platform.is_conda and shutil.which("micromamba") is None:
         return Outcome("skipped", "micromamba is not installed")
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="zp", dir="/tmp") as top:  # Socket paths are short.

@@ -110,7 +110,7 @@ def assert_same(one, other, where="it"):
     ("makers", "steps"), [(cartpoles(4), 1000), (odd(5), 150)], ids=["CartPole", "odd"]
 )
 def test_each_step_is_bit_identical_to_sync_vector_env(makers, steps, mode):
-    options = {"autoreset_mode": mode} if mode else {}
+    options = {"autoreset_mode": mode}
     here = SyncVectorEnv(makers, **options)
     there = VectorEnv(makers, num_actors=2, **options)
     assert_same(here.metadata, there.metadata)
@@ -150,9 +150,8 @@ def test_environments_are_called_read_and_changed():
         with_actors.set_attr("steps", [1, 2])
     with pytest.raises(ValueError, match="2 seeds for 5"):
         with_actors.reset(seed=[1, 2])
-    if MODES != [None]:
-        with pytest.raises(ValueError, match="reset_mask"):
-            with_actors.reset(options={"reset_mask": np.zeros(5, bool)})
+    with pytest.raises(ValueError, match="reset_mask"):
+        with_actors.reset(options={"reset_mask": np.zeros(5, bool)})
     with_actors.close()
 
 

@@ -298,3 +298,7 @@ async def read_steps() -> None:
     assert_type(zray.step(tokens, "a"), AsyncIterator[int])
     async for token in zray.step(tokens, prompt="a"):
         assert_type(token, int)
+
+
+def widened(ref: ObjectRef[bool]) -> ObjectRef[int]:
+    return ref  # A ref is covariant.

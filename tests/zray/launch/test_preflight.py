@@ -83,3 +83,12 @@ def test_threads_of_eventlet_are_refused_by_name(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setitem(sys.modules, "eventlet.patcher", eventlet)
     with pytest.raises(errors.NodeStartError, match="eventlet"):
         preflight.refuse_green_threads()
+
+
+def test_a_free_threaded_python_is_refused_unless_the_variable_enables_the_gil(monkeypatch):
+    monkeypatch.setattr(sys, "abiflags", "t")
+    monkeypatch.delenv("PYTHON_GIL", raising=False)
+    with pytest.raises(errors.NodeStartError, match="does not support free-threaded"):
+        preflight.require_platform()
+    monkeypatch.setenv("PYTHON_GIL", "1")
+    preflight.require_platform()
