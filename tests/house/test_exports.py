@@ -73,7 +73,8 @@ def test_every_public_function_class_and_method_has_a_signature_and_help():
     names |= {f"zray.{at}:{name}" for at, text in zray._NAMES_IN.items() for name in text.split()}
     problems = []
     for name in sorted(names):
-        value = pkgutil.resolve_name(name)
+        if not callable(value := pkgutil.resolve_name(name)):
+            continue
         assert pydoc.render_doc(value)
         members = inspect.getmembers(value) if isinstance(value, type) else [("", value)]
         for member, function in members:

@@ -325,6 +325,9 @@ def test_the_bytecode_shows_the_while_loops_of_the_syntax_tree(source):
         if type(node) is ast.FunctionDef and "nonlocal" not in ast.unparse(node):
             kinds = {*map(type, own_nodes(node))}
             constants = compile(ast.Module([node], []), source, "exec").co_consts
+            if node.type_params:  # The scope of the type parameters contains the function.
+                scopes = (each.co_consts for each in constants if type(each) is CodeType)
+                constants = [each for scope in scopes for each in scope]
             (code,) = (e for e in constants if type(e) is CodeType and e.co_name == node.name)
             assert has_while_loop(code) == bool(kinds & {ast.While, ast.YieldFrom}), node.name
 
