@@ -11,8 +11,8 @@ def install() -> None:
     """Add a filter of lazy imports, which asks the program's own filter about other modules."""
     earlier = sys.get_lazy_imports_filter()
 
-    def may_be_lazy(importer: str | None, *details: object) -> bool:
+    def may_be_lazy(importer: str | None, name: str, fromlist: tuple[str, ...] | None) -> bool:
         is_own = str(importer).partition(".")[0] == "zray"
-        return not is_own and (earlier is None or bool(earlier(importer, *details)))
+        return not is_own and (earlier is None or bool(earlier(importer, name, fromlist)))
 
     sys.set_lazy_imports_filter(may_be_lazy)

@@ -139,7 +139,8 @@ def _spec_in(snapshot: ZipFile, name: str, files: tuple[str, str]) -> ModuleSpec
     for file in set(files).intersection(snapshot.namelist()):
         loader = _SnapshotLoader(name, os.path.join(_ROOT, file))
         loader.source = snapshot.read(file)
-        return spec_from_file_location(name, loader.path, loader=loader)
+        # The stub requires load_module(), which loaders no longer have.
+        return spec_from_file_location(name, loader.path, loader=loader)  # type: ignore[arg-type]
     return None
 
 

@@ -282,8 +282,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         env_fns: one function per environment that creates it. They are called only in the actors.
         num_actors: the number of actors, which share the environments evenly. The default is one
             per CPU of the cluster.
-        autoreset_mode: the point at which an environment resets after an episode. It needs
-            Gymnasium 1.1.
+        autoreset_mode: the point at which an environment resets after an episode.
         observation_mode: "same", "different", or a batched and a single space, as in Gymnasium.
         max_concurrency: an upper limit for num_actors.
         shared_memory: ignored. Large observations always use the object store.
