@@ -150,7 +150,7 @@ FAULTS = (
     Fault(
         "a disk error is cached as a command's result",
         "brokers/gcs/state_machine.py",
-        "        except (GcsUnavailableError, DamagedError):\n",
+        "        except GcsUnavailableError, DamagedError:\n",
         "        except ZeroDivisionError:\n",
         "tests/brokers/gcs/test_batches.py",
     ),
