@@ -11,7 +11,7 @@ import warnings
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from zray import errors
 from zray.client.asyncio_futures import asyncio_future_of
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from zray.session.batches import TaskBatch
     from zray.session.generators import Stream
 
-T = TypeVar("T")
+
+# A type parameter would be inferred as invariant, because the futures of a ref are.
 T_co = TypeVar("T_co", covariant=True)
 
 _current: Callable[[], CoreWorker] | None = None
@@ -40,7 +41,7 @@ def set_current(current: Callable[[], CoreWorker]) -> None:
     _current = current
 
 
-class ObjectRef[T_co]:
+class ObjectRef(Generic[T_co]):  # noqa: UP046
     """A reference to a value that may not have been computed yet.
 
     Pass it to zray.get() or ``await`` it to obtain the value, or pass it to a task or actor call as
@@ -49,7 +50,7 @@ class ObjectRef[T_co]:
 
     __slots__ = ("__weakref__", "client", "key")
 
-    def __init__(self, client: CoreWorker, key: int | bytes) -> None:
+    def __init__(self, client: "CoreWorker", key: int | bytes) -> None:  # noqa: UP037
         self.client = client
         self.key = key
 
@@ -111,7 +112,7 @@ class ObjectRef[T_co]:
     def __reduce__(self) -> tuple[Any, ...]:
         return (restore, (self.id,)) if self.escape() else (_restore_plain, (_current, self.id))
 
-    def check_session(self, client: CoreWorker) -> None:
+    def check_session(self, client: "CoreWorker") -> None:  # noqa: UP037
         """Raise if the ref belongs to an earlier, closed session instead of ``client``'s."""
         if self.client is not client:
             self.client.connection.check_usable()
@@ -352,7 +353,7 @@ class ObjectRefGenerator[T]:
     stops the task. If the task raises or its worker dies, a final ref holds the error.
     """
 
-    def __init__(self, client: CoreWorker, number: int, stream: Stream) -> None:
+    def __init__(self, client: "CoreWorker", number: int, stream: "Stream") -> None:  # noqa: UP037
         self._client = client
         self._stream = stream
         self._completion: ObjectRef[Any] = ObjectRef(client, number)
@@ -493,13 +494,13 @@ class ObjectRefGenerator[T]:
         )
 
 
-class RefSequence(Sequence[ObjectRef[T]]):
+class RefSequence[T](Sequence[ObjectRef[T]]):
     """The result of ``f.map(items)``: a sequence of ObjectRefs that are created on access.
 
     zray.get() fetches the values of the whole sequence in bulk.
     """
 
-    def __init__(self, client: CoreWorker, batches: list[TaskBatch]) -> None:
+    def __init__(self, client: "CoreWorker", batches: "list[TaskBatch]") -> None:  # noqa: UP037
         self.client = client
         self.batches = batches
         *self._starts, self._count = accumulate((batch.count for batch in batches), initial=0)
