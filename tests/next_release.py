@@ -8,7 +8,7 @@ from pathlib import Path
 
 import zray
 from tests import environments
-from zray.protocol.limits import PROTOCOL_VERSION
+from zray.protocol.limits import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
 
 SOURCE = Path(zray.__file__).parent
 NAME, PROTOCOL = "9.9.0", PROTOCOL_VERSION + 1
@@ -41,6 +41,11 @@ _REPLACED = [
         "protocol/limits.py",
         f"\nPROTOCOL_VERSION = {PROTOCOL - 1}",
         f"\nPROTOCOL_VERSION = {PROTOCOL}",
+    ),
+    (
+        "protocol/limits.py",
+        f"\nOLDEST_PROTOCOL_VERSION = {OLDEST_PROTOCOL_VERSION}",
+        f"\nOLDEST_PROTOCOL_VERSION = {PROTOCOL_VERSION}",
     ),
     (
         "brokers/gcs/records.py",

@@ -13,12 +13,12 @@ from zray import errors
 from zray.actor import Actor, ActorClass, ActorHandle, actor_class, named_handle
 from zray.actor.handle import wait_for_shard
 from zray.actor.kill import kill_actor
-from zray.client import cluster_version, global_state
+from zray.client import global_state
 from zray.compat.moved_modules import forward
 from zray.options.table import ActorOptions
 from zray.protocol import knobs
 from zray.protocol.ids import owner_of
-from zray.protocol.method_names import DELETE_KEY, REQUEST_SINCE, SHARD_CODE, SHARD_SUFFIX
+from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX
 from zray.protocol.specs import DurableSpec, is_anonymous
 from zray.serialization.bindings import code_checksums
 from zray.serialization.module_sources import SCRIPT, source_of
@@ -143,8 +143,6 @@ class KeyedActors:
         return wait_for_shard(_ask(self._shards[0], "interleave_option"))
 
     def _ask_ttl(self) -> Any:
-        if cluster_version.missing_for("request_ttl", REQUEST_SINCE):
-            return None  # The shard may run a release without request ids.
         return wait_for_shard(_ask(self._shards[0], "request_ttl_option"))
 
     def __getstate__(self) -> dict[str, Any]:
@@ -346,9 +344,6 @@ def _checked_ttl(given: Any) -> float | None:
         kind = errors.OptionError if is_number else errors.OptionTypeError
         text = f"request_ttl={given!r}: it must be a finite number of seconds, and more than 0"
         raise kind(text, option="request_ttl")
-    global_state.runtime()  # The session learns the cluster version.
-    if refusal := cluster_version.missing_for("request_ttl", REQUEST_SINCE):
-        raise errors.OptionError(refusal, option="request_ttl")
     return float(given)
 
 

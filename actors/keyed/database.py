@@ -58,10 +58,9 @@ from zray.host.fsync import sync_directory
 from zray.journal.checkpoints import DatabaseAnchor, DatabaseVersion
 from zray.journal.durable_directory import damage_advice
 from zray.journal.journal import DISK_FULL, DamagedFileError
-from zray.journal.lmdb_pages import SUCCESSION_SINCE, PageFile, Row
+from zray.journal.lmdb_pages import PageFile, Row
 from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
-from zray.protocol.version import in_use
 
 STATE, LONG_STATE, CODE, FORMAT_KEY = b"k", b"h", b"c", b"#"
 TIMER, DUE, REFERENCES, RESULT = b"u", b"t", b"r", b"v"
@@ -226,7 +225,7 @@ class StateDatabase:
     def may_shrink(self, removed_rows: int = 0) -> bool:
         """Return whether compact() may free space after a commit that removes so many rows."""
         version, (file_bytes, _changed_at) = self.anchor.version, self._last_change
-        if file_bytes < _COMPACTED_BYTES_MIN or in_use() < SUCCESSION_SINCE:
+        if file_bytes < _COMPACTED_BYTES_MIN:
             return False
         assert version is not None
         return self._peak_rows is None or 2 * (version.rows - removed_rows) < self._peak_rows

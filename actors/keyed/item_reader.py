@@ -6,7 +6,6 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.client.cluster_version import missing_for
 from zray.protocol import knobs
 from zray.serialization.content_hash import ContentHasher
 from zray.stored_collections import Cell, StoredCollection, StoredDict, loading
@@ -17,8 +16,6 @@ if TYPE_CHECKING:
     from .shard_store import ShardStore
     from .undo_log import UndoLog
 
-_SINCE = 7
-"""The cluster version that stored collections need."""
 _INDEX_BIAS = 1 << 63
 """Negative indices sort before the others."""
 _SAMPLED_ITEMS = knobs.tunes(2)
@@ -51,11 +48,6 @@ class ItemReader:
             return self.store.codec.decode(state)
         finally:
             loading.reset(token)
-
-    def check_version(self, collection: StoredCollection, /) -> None:
-        """Raise SerializationError if the cluster version does not allow a new collection yet."""
-        if refusal := missing_for(f"a {type(collection).__name__}", _SINCE):
-            raise errors.SerializationError(refusal)
 
     def on_loaded(self, collection: StoredCollection, /) -> None:
         self.ids.add(collection._id)

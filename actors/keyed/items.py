@@ -209,12 +209,11 @@ class KeyItems(ItemReader):
         while count < len(found):
             for collection in [*islice(found.values(), count, None)]:
                 count += 1
-                if (rows := collection._rows) is None:
-                    self.check_version(collection)
-                elif rows is not self:
+                rows = collection._rows
+                if rows is not None and rows is not self:
                     text = f"a stored collection belongs to {rows.label}: assign a copy() of it"
                     raise errors.SerializationError(text)
-                elif collection._id not in self.ids:
+                if rows is self and collection._id not in self.ids:
                     raise errors.SerializationError(self.why_ended())
                 yield collection
 

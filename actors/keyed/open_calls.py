@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.compat.legacy_calls import old_form
 from zray.journal.checkpoints import AttemptRecord
-from zray.protocol import version
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.packing import packb, unpackb
 from zray.refs import restore
@@ -33,8 +32,8 @@ if TYPE_CHECKING:
     from .shard_store import ShardStore
     from .stored_refs import Ref
 
-_BITMAPS_SINCE = 7
 _BITMAP_BITS = 256
+"""The call numbers that share a row. A row without a bitmap has only its own number."""
 
 
 class _OpenRow(NamedTuple):
@@ -88,8 +87,6 @@ class OpenCalls:
         """The interrupted calls that their callers have not sent again yet."""
         self.expected: set[CallId] = set()
         """The holes of earlier incarnations whose calls have not arrived again."""
-        self._bits = _BITMAP_BITS if version.in_use() >= _BITMAPS_SINCE else 1
-        """The numbers that share a row. A row without a bitmap has only its own number."""
         self._bitmaps: dict[CallId, int] = {}
         """The stored holes, by the first number of their row."""
         self._flipped: set[CallId] = set()
@@ -137,11 +134,12 @@ class OpenCalls:
     def record_holes(self) -> None:
         if not (self._unrecorded or self._flipped):
             return
-        changes, bits = defaultdict[CallId, int](int), self._bits
+        changes = defaultdict[CallId, int](int)
         for calls in (self._unrecorded, self._flipped):
             while calls:
                 client, number = calls.pop()
-                changes[client, number - number % bits] ^= 1 << number % bits
+                offset = number % _BITMAP_BITS
+                changes[client, number - offset] ^= 1 << offset
         for first, change in changes.items():
             old = self._bitmaps.pop(first, 0)
             if bitmap := old ^ change:

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from zray.client import placeholders
 from zray.client.core_worker import CoreWorker
-from zray.journal.checkpoints import CHANGES_SINCE, STORED_REFS, StoredRef
-from zray.protocol import knobs, outcome, version
+from zray.journal.checkpoints import STORED_REFS, StoredRef
+from zray.protocol import knobs, outcome
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.sweep import Sweep
@@ -125,7 +125,7 @@ class StoredRefs:
 
     def choose_place(self) -> None:
         """Decide whether the next checkpoint has the references in its state or in its ledger."""
-        has_many = len(self._live) > _LIVE_MAX and version.in_use() >= CHANGES_SINCE
+        has_many = len(self._live) > _LIVE_MAX
         if has_many != self.is_in_ledger:
             self.is_in_ledger = has_many
             self._changed.update(self._live)

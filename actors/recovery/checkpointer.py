@@ -25,8 +25,8 @@ from msgspec import Struct
 
 from zray import errors
 from zray.journal import journal_reader
-from zray.journal.checkpoints import CHANGES_SINCE, AttemptRecord, Checkpoint, Origin, Tables
-from zray.protocol import knobs, version
+from zray.journal.checkpoints import AttemptRecord, Checkpoint, Origin, Tables
+from zray.protocol import knobs
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.packing import packb
 from zray.serialization import stored_code
@@ -311,7 +311,7 @@ class Checkpointer:
         if self._last and self._commits.may_be_reads and self._last.state != identity_of(encoded):
             self._commits.require_checkpoint()
         numbers = {**mailbox.last_numbers}
-        tables = self._tables(is_complete=False)
+        tables = self._ledger.tables(is_complete=False)
         return _Snapshot(state, numbers, mailbox.late_numbers(), tables, len(log.unlogged))
 
     def _write_snapshot(self) -> None:
@@ -418,7 +418,7 @@ class Checkpointer:
         moves_start = preamble_bytes is None or live_bytes > max(
             _STALE_BYTES, _STALE_RATIO * preamble_bytes
         )
-        tables = self._tables(is_complete=moves_start)
+        tables = self._ledger.tables(is_complete=moves_start)
         refs = self._ledger.objects(is_complete=moves_start)
         objects = archive.collect(refs, set() if moves_start else archive.written) if refs else ()
         if moves_start and is_large and journal.needs_compaction:
@@ -498,9 +498,6 @@ class Checkpointer:
         self._timers.update_ledger(ledger)
         store_of(self._instance.value).update_ledger(ledger)
         ledger.update(self._outgoing.take_unlogged() if self._outgoing.calls.unlogged else ())
-
-    def _tables(self, *, is_complete: bool) -> Tables:
-        return self._ledger.tables(is_complete=is_complete or version.in_use() < CHANGES_SINCE)
 
     def _origin(self, *, always: bool) -> Origin | None:
         code = self._version

@@ -7,7 +7,7 @@ of the earlier one with the same fingerprint and objects, and so gets its id and
 A generator has an OPENED entry and one entry for each item between those two. Its items count only
 with its End, so a step that runs again first discards them with a RETRIED entry.
 
-An entry of format 1 ends before its field `format`, and release 0.5 reads no other.
+A stored entry of format 1, from before cluster version 7, ends before its field `format`.
 """
 
 from collections import defaultdict, deque
@@ -16,8 +16,8 @@ from itertools import chain, product
 from typing import Any, NamedTuple
 
 SEQUENCE = "steps of format 1"
-FORMAT, FORMAT_SINCE = 2, 7
-"""The format of new entries, and the cluster version that it needs."""
+FORMAT = 2
+"""The format of new entries."""
 STARTED, RETURNED, RAISED, CANCELLED, RETRIED, OPENED, YIELDED, CLOSED, WITHDRAWN = range(9)
 """The kinds of entries. After CANCELLED, RETRIED and CLOSED, a step has no outcome. The last four
 are those of a generator, and need format 2. WITHDRAWN removes an item that the method never got."""
@@ -89,7 +89,7 @@ class StepTable:
     """The steps of one attempt. `add` appends an entry to the sequence."""
 
     def __init__(self, entries: Iterable[Sequence[Any]], add: Callable[[Any], None]) -> None:
-        self._add = add
+        self.add = add
         self.is_strict = True
         """False in a retry for retry_exceptions, whose state and values are new."""
         self.starts: dict[int, Start] = {}
@@ -179,9 +179,6 @@ class StepTable:
         start = self.starts[position] = step._replace(position=position)
         self.add(start)
         return start
-
-    def add(self, entry: Start | End) -> None:
-        self._add(entry[: entry._fields.index("format")] if entry.format == 1 else entry)
 
     def outcomes(self) -> Iterator[End]:
         return chain(self.ends.values(), *self.items.values())

@@ -22,10 +22,8 @@ from itertools import chain, zip_longest
 from typing import Any, NamedTuple, NoReturn
 
 from zray import errors
-from zray.client.cluster_version import missing_for
 from zray.client.task_context import RunningStep
 from zray.interrupts.reentrancy import calls_user_code
-from zray.protocol import version
 from zray.protocol.packing import packb
 from zray.serialization.blob import PLAIN
 from zray.serialization.instance_state import EncodedState
@@ -61,7 +59,6 @@ from .step_table import (
     CANCELLED,
     CLOSED,
     FORMAT,
-    FORMAT_SINCE,
     OPENED,
     RAISED,
     RETRIED,
@@ -261,7 +258,7 @@ class Steps(ABC):
         place = current_task.branch(), outer.position if outer else 0
         with inside(_CODEC):
             described = (*map(self._objects.describe, objects),)
-            step = Start(STARTED, 0, name, fingerprint, *place, _format(), described)
+            step = Start(STARTED, 0, name, fingerprint, *place, FORMAT, described)
             count = len(table.starts)
             start = table.begin(
                 step, partial(self._objects.may_stand_for, objects, table.is_strict)
@@ -305,7 +302,7 @@ class Steps(ABC):
         self._report_side_effect(start, step)
         generators = b"" if (after := self._dump_generators()) == before else after
         data, links, fields = outcome
-        ending = is_awaited, generators, step.side_effect, self._elapsed_s(), _format()
+        ending = is_awaited, generators, step.side_effect, self._elapsed_s(), FORMAT
         self._attempts.steps.add(End(kind, start.position, data, *ending, links, fields))
 
     def _repeat(self, start: Start, end: End, call: Callable[[], Any]) -> Any:
@@ -364,8 +361,6 @@ class Steps(ABC):
     # -- A generator that runs (step_generators.py) ----------------------------------------------
 
     def _open(self, run: Run, source: Any, wait: Callable[[], None]) -> Any:
-        if refusal := missing_for(f"the step {run.start.name} is a generator, which", FORMAT_SINCE):
-            raise errors.UserError(refusal)
         self._add(run, OPENED, _Outcome(), is_awaited=inspect.isasyncgen(source))
         self._on_item(run.step.calls)
         running = RunningGenerator(self, run, source)
@@ -528,13 +523,6 @@ class Steps(ABC):
     def _dump_shared(self, run: Run, value: Any, search: Search) -> tuple[EncodedState, bytes]:
         codec = self._state().codec
         encoded, links, parts = dump_shared(value, search, codec, self._objects.is_client)
-        if links and _format() < FORMAT:
-            warn_once(
-                f"the outcome of the step {run.start.name} of {self._label} has a part of the state"
-                " or of the arguments. A repeat after a crash gets a copy of that, until the"
-                " upgrade ends with `zray-node cluster-version --raise`"
-            )
-            return codec.dumps(value), b""
         self._shared[run.start.position] = parts
         self._shared_counts.update(map(id, chain(*parts)))
         return encoded, links
@@ -635,10 +623,6 @@ class Steps(ABC):
             f"the step {start.name} of {self._label} has {step.side_effect}. A repeat after a crash"
             " would skip that, so it would raise CallRecoveryError. Do that outside the step"
         )
-
-
-def _format() -> int:
-    return FORMAT if version.in_use() >= FORMAT_SINCE else 1
 
 
 def refuse_thread() -> NoReturn:

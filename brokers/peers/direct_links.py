@@ -24,7 +24,7 @@ from zray.net.link_port import SETUP_S, LinkPort, LinkSocket
 from zray.net.link_table import end_marker, resent_frames
 from zray.net.resend_log import LogReader
 from zray.net.retry import is_resource_error
-from zray.protocol import knobs, messages, peer_messages, relay, version
+from zray.protocol import knobs, messages, peer_messages, relay
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import LINK_ID_BYTES
 from zray.protocol.roles import Role
@@ -187,7 +187,6 @@ class DirectLinks:
             or member is None
             or member.role is not Role.NODE
             or process.rpc_stream is None
-            or version.in_use() < messages.OpenLink.since
             or self._open_count >= _NODE_LINKS_MAX
             or sum(each.is_open for each in ends) >= min(_PROCESS_LINKS_MAX, allowed)
             or self._loop.now < self._paused_until

@@ -10,7 +10,6 @@ import logging
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 from zray.errors import RemoteProtocolError, SecurityError
 from zray.net.peer_inbox import PeerInbox
@@ -18,12 +17,7 @@ from zray.net.peer_router import Sender
 from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.codec import encode
 from zray.protocol.ids import NodeId
-from zray.protocol.link_packets import (
-    is_outbound_only,
-    outbound_only_address,
-    parse_any_hello,
-    version_rejection,
-)
+from zray.protocol.link_packets import is_outbound_only, outbound_only_address, release_in_hello
 from zray.protocol.roles import Role, may_claim
 from zray.protocol.version import Release, own_release
 
@@ -38,9 +32,6 @@ _log = logging.getLogger(__name__)
 
 
 _MISMATCH = "it runs {there}, and this is {here}: install the same release on both"
-_REJECTION_LINK_S = 2.0
-_REJECTION_LINKS_MAX = knobs.counts(16)
-"""The number of rejections that are sent at a time. Further peers just time out."""
 _BANNED_MAX = knobs.rebuilds(1000)
 """The bans that are remembered. A peer with an older one is banned again at its next invalid
 message."""
@@ -70,7 +61,6 @@ class Rejections:
         self._banned: OrderedDict[tuple[bytes, bytes], str] = OrderedDict()
         """The reason for each ban, by node id and key. The key is included so that a peer cannot
         get another one banned by using its id."""
-        self._rejection_links: set[bytes] = set()
         self.gateways = GatewayCalls(self.refuse_calls)
 
     # -- rejections by other nodes ---------------------------------------------------------------
@@ -142,38 +132,13 @@ class Rejections:
 
     def read_other_version(self, sender: Sender, header: bytes) -> bool:
         """Handle the LINK_HELLO of a release without a common version. Return False for others."""
-        parsed, ours = parse_any_hello(header), own_release()
-        if parsed is None or parsed[0].overlaps(ours):
+        theirs, ours = release_in_hello(header), own_release()
+        if theirs is None or theirs.overlaps(ours):
             return False
-        theirs, details = parsed
+        self._inbox.reject(sender, _MISMATCH.format(there=ours, here=theirs))
         reason = _MISMATCH.format(there=theirs, here=ours)
-        if "refused" in details:  # The text of an older release does not name the releases.
-            self.rejected_by_peer(str(details["answers"]).encode(), reason)
-        else:
-            self._send_rejection(sender, details, _MISMATCH.format(there=ours, here=theirs))
-            self._members.refuse(sender.peer, RemoteProtocolError(f"{sender.address}: {reason}"))
+        self._members.refuse(sender.peer, RemoteProtocolError(f"{sender.address}: {reason}"))
         return True
-
-    def _send_rejection(self, sender: Sender, details: dict[str, Any], why: str) -> None:
-        """Reject another release. Those before protocol 4 read only their own port."""
-        if "notice" in details or "release" in details:
-            self._inbox.reject(sender, why)
-            return
-        address = str(details["address"])
-        link = b"refusal of " + address.encode()
-        if link in self._rejection_links or len(self._rejection_links) >= _REJECTION_LINKS_MAX:
-            if link not in self._rejection_links:
-                knobs.reached("_REJECTION_LINKS_MAX")
-            return
-        self._rejection_links.add(link)
-        self._local.loop.spawn(self._close_later(link))
-        self._members.links.dealers.connect(link, address, [sender.key] if sender.key else [])
-        self._members.links.dealers.send(link, version_rejection(why, str(details["to"])))
-
-    async def _close_later(self, link: bytes) -> None:
-        await self._local.loop.sleep(_REJECTION_LINK_S)
-        self._rejection_links.remove(link)
-        self._members.links.dealers.drop(link)
 
     # -- bans ------------------------------------------------------------------------------------
 

@@ -1,7 +1,8 @@
 """Resumes actors whose unanswered calls, timers and references are changes in many checkpoints.
 
-stored_backlog.tar.xz has the directory that the first run of PROGRAM has left. Never write it
-again.
+stored_backlog.tar.xz has the directory that the first run of PROGRAM has left. Release 0.6.0 wrote
+stored_backlog_version_6.tar.xz in the same way, on Python 3.15 and with PROTOCOL_VERSION set to 6,
+so each of its checkpoints has the whole ledger. Never write either again.
 """
 
 from pathlib import Path
@@ -82,6 +83,7 @@ def test_a_later_run_sends_each_call_once(place):
 
 
 @pytest.mark.mandatory
-def test_the_stored_fixture_sends_each_call_once(place):
-    place.unpack(Path(__file__).with_name("stored_backlog.tar.xz"))
+@pytest.mark.parametrize("name", ["stored_backlog", "stored_backlog_version_6"])
+def test_the_stored_fixture_sends_each_call_once(place, name):
+    place.unpack(Path(__file__).with_name(f"{name}.tar.xz"))
     place.drive(PROGRAM, "second")

@@ -59,6 +59,7 @@ ACTORS = (
 EXCUSED: dict[str, str] = {
     "protocol.specs.TaskSpec": "`any_attempt` is now `comparison`, and a bool under version 5",
     "actors.recovery.attempts.SentCall": "`puts` is now `marks`, and has no ids under version 5",
+    "protocol.method_names.REQUEST_SINCE": "it was a gate on version 7, and was never sent",
 }
 """The reason for each entry that differs from the previous version in a harmless way, such as a
 renamed field, or a message that only the version before that one has sent."""
@@ -94,7 +95,7 @@ class Describer:
             if config.tag is not None:
                 entry["kind"] = config.tag
             if issubclass(cls, Message):
-                entry["since"] = cls.since
+                entry["since"] = _gate(cls.since)
             if issubclass(cls, Record):
                 self.entries[f"{name}.SCHEMA"] = {"value": repr(cls.SCHEMA)}
         else:
@@ -139,6 +140,11 @@ class Describer:
             elif isinstance(value, enum.EnumMeta):
                 for each in value:
                     self.entries[f"{module_name}.{name}.{each.name}"] = {"value": repr(each.value)}
+
+
+def _gate(since: int) -> int:
+    """Return 0 for a version that every supported peer has, and otherwise the version."""
+    return since if since > own_release().oldest else 0
 
 
 def _hints_of(cls):
@@ -238,7 +244,11 @@ def path_of(version):
 
 
 def recorded(version):
-    return json.loads(path_of(version).read_text())
+    entries = json.loads(path_of(version).read_text())
+    for entry in entries.values():
+        if "since" in entry:
+            entry["since"] = _gate(entry["since"])
+    return entries
 
 
 def main():

@@ -10,22 +10,15 @@ BACKLOG = (
     Fault(
         "backlog: a checkpoint repeats the ledger",
         "actors/recovery/checkpointer.py",
-        "is_complete or version.in_use() < CHANGES_SINCE",
-        "True",
+        "self._ledger.tables(is_complete=moves_start)",
+        "self._ledger.tables(is_complete=True)",
         _BACKLOG + "unanswered_calls-key",
-    ),
-    Fault(
-        "backlog: a cluster of version 6 gets changes",
-        "actors/recovery/checkpointer.py",
-        " or version.in_use() < CHANGES_SINCE",
-        "",
-        _LEDGER + " -k version_6",
     ),
     Fault(
         "backlog: the journal's new start has only changes",
         "actors/recovery/checkpointer.py",
-        "self._tables(is_complete=moves_start)",
-        "self._tables(is_complete=False)",
+        "self._ledger.tables(is_complete=moves_start)",
+        "self._ledger.tables(is_complete=False)",
         _LEDGER,
     ),
     Fault(

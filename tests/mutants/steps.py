@@ -144,13 +144,6 @@ STEPS = (
         "tests/cluster/test_step_objects.py -k later",
     ),
     Fault(
-        "steps: the new format is stored before the raise",
-        "actors/recovery/steps.py",
-        "version.in_use() >= FORMAT_SINCE",
-        "True",
-        "tests/whitebox/cluster/test_step_formats.py",
-    ),
-    Fault(
         "generator steps: the items of an interrupted run count as the whole",
         "actors/recovery/steps.py",
         "if start.position in table.ends or self._is_replaying:",

@@ -183,7 +183,6 @@ def test_a_power_cut_at_any_write_keeps_the_acknowledged_state(tmp_path, monkeyp
 def test_a_compaction_survives_a_kill_or_a_power_cut_at_any_write(tmp_path, monkeypatch, seed):
     rng, directory, kills, cuts = random.Random(seed), tmp_path / "state", [], []
     monkeypatch.setattr(database, "_COMPACTED_BYTES_MIN", 1)
-    monkeypatch.setattr(database, "in_use", lambda: 7)
     current = {b"%d" % key: rng.randbytes(2000) for key in range(60)}
     steps = [dict.fromkeys([*current][3:]), *(random_changes(rng) for _ in range(5))]
 

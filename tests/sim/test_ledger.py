@@ -11,7 +11,6 @@ from zray.actors.recovery import checkpointer
 from zray.journal.checkpoints import unpack_checkpoint
 from zray.journal.journal import Journal
 from zray.journal.journal_reader import CHECKPOINT
-from zray.protocol import version
 
 pytestmark = pytest.mark.sim
 
@@ -161,23 +160,6 @@ def test_a_later_run_sends_them_too(cluster, headers, monkeypatch, kind, stale_b
     assert kind != "key" or any(header.references for _format, header in headers)
     with cluster.driver(cluster.restart(head)):
         assert_sent_once_in_order(cluster, create(Sender, kind), create(Mailer, "state"))
-
-
-@KINDS
-@scenario
-def test_a_cluster_of_version_6_gets_whole_checkpoints(cluster, headers, monkeypatch, kind):
-    with cluster.driver(cluster.start(2)), monkeypatch.context() as patch:
-        patch.setattr(version, "in_use", lambda _version=0: 6)
-        mailer, sender = create(Mailer, "state"), create(Sender, kind)
-        pid, _node = post_all(cluster, sender, mailer)
-        assert {number for number, _header in headers} == {3}
-        cluster.kill(cluster.worker(pid))
-        zray.get(sender.visit.remote())
-        patch.undo()
-        allow(range(9, 12))
-        cluster.sleep(0.5)
-        cluster.kill(cluster.worker(zray.get(sender.visit.remote())[0]))
-        assert_sent_once_in_order(cluster, sender, mailer)
 
 
 @scenario

@@ -30,7 +30,7 @@ from zray.actor.handle import (
     restore_packed,
 )
 from zray.actor.special_methods import is_remote
-from zray.client import cluster_version, global_state
+from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.function_table import loading_code
 from zray.client.method_signature import parameters_of
@@ -65,8 +65,6 @@ _NAME_TIMEOUT_S = 30.0
 """get_if_exists gives up at either limit if it can neither find nor register the name."""
 _VARIANTS_MAX = knobs.rebuilds(256, tiny=1)
 """The number of option sets that one class caches. Further ones are validated each time."""
-_READ_ONLY_SINCE = 7
-"""The cluster version for read_only. An earlier shard would run such a method as any other."""
 _DEFAULT = -3
 """In ClassInfo, the retries of a method that follows its actor's max_task_retries."""
 
@@ -124,13 +122,12 @@ class ClassInfo:
 
     def method_specs(self, options: ActorOptions) -> dict[str, MethodSpec]:
         """Return the methods of an actor that is to start. Raises OptionError."""
-        if self.read_only:
-            feature = f"read_only=True on {min(self.read_only)}"
-            text = f"{feature} needs KeyedActors: another actor has no stored state to read"
-            if SHARD_CODE not in self.methods or (
-                text := cluster_version.missing_for(feature, _READ_ONLY_SINCE)
-            ):
-                raise errors.OptionError(text, option="read_only")
+        if self.read_only and SHARD_CODE not in self.methods:
+            raise errors.OptionError(
+                f"read_only=True on {min(self.read_only)} needs KeyedActors: another actor has no"
+                " stored state to read",
+                option="read_only",
+            )
         default = options.max_task_retries
         return {
             name: spec._replace(max_retries=default) if spec.max_retries == _DEFAULT else spec

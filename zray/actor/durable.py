@@ -17,7 +17,7 @@ from zray.journal.durable_placement import ClusterDirectory
 from zray.journal.journal import DamagedJournalError, read_journal
 from zray.journal.journal_reader import SUBSCRIPTIONS, JournalContents, SubscriptionChange
 from zray.options.table import ActorOptions
-from zray.protocol import knobs, messages, version
+from zray.protocol import knobs, messages
 from zray.protocol.specs import ActorSpec, DurableSpec, location_of
 from zray.refs import ObjectRef
 from zray.serialization.annotations import signature_of
@@ -54,8 +54,6 @@ def with_init_summary(
     spec: ActorSpec, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> ActorSpec:
     """Add the summary by which a resume notices that it ignores new arguments."""
-    if version.in_use() < constructor_arguments.SINCE:
-        return spec
     try:
         summary = constructor_arguments.summarize(signature_of(cls), args, kwargs)
     except TypeError, ValueError:  # The class has no signature, or a decorator hides it.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.actor.special_methods import SHADOWED, with_special_methods
-from zray.client import cluster_version, global_state
+from zray.client import global_state
 from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
 from zray.client.method_signature import ANY, check_arguments, positional_range
@@ -565,9 +565,8 @@ def check_request_id(method: str, is_key: bool, returns: int, every_s: float | N
     elif every_s is not None:
         text = "request_id contradicts every: the method would run only for the first tick"
     else:
-        text = cluster_version.missing_for("request_id", method_names.REQUEST_SINCE)
-    if text:
-        raise errors.OptionError(text, option="request_id")
+        return
+    raise errors.OptionError(text, option="request_id")
 
 
 def restore_handle(

@@ -26,7 +26,6 @@ from zray.cli.doctor_checks import FAILURE, OK, WARNING, Finding
 from zray.cli.doctor_network import network_findings
 from zray.cli.status import format_size
 from zray.host import installation, node_directory, resources
-from zray.host.node_release import other_release
 from zray.host.operating_system import needs_linux
 from zray.host.syscalls import MFD_CLOEXEC, memfd_create
 from zray.launch import config, node_address
@@ -332,13 +331,12 @@ def _replaced_files(directory: str, pid: int) -> Iterator[Finding]:
     import psutil
 
     try:
-        changed = installation.changed_files(node_directory.read_report(directory)["snapshot"])
+        snapshot = node_directory.read_report(directory).get("snapshot", "")
+        changed = installation.changed_files(snapshot)
         node = psutil.Process(pid)
         for process in (node, *node.children()):  # The zygote has loaded numpy.
             maps = Path(f"/proc/{process.pid}/maps").read_text(errors="replace")
             changed += re.findall(r" (/.*-packages/.*\.so) \(deleted\)$", maps, re.MULTILINE)
-    except KeyError:  # Earlier releases take no snapshot.
-        changed = [os.path.dirname(errors.__file__)] if other_release(directory) else []
     except errors.NodeStartError, OSError, psutil.Error:
         return  # The node is starting or ending.
     if changed:

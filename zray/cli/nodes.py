@@ -27,7 +27,7 @@ from zray.host.paths import to_portable
 from zray.jobs import driver_env
 from zray.launch import config, discovery, node_address
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
-from zray.protocol.limits import SHUTDOWN_GRACE_S, UPGRADE_DRAIN_S
+from zray.protocol.limits import SHUTDOWN_GRACE_S
 from zray.protocol.runtime_env import PRELOAD, PRELOAD_PATH
 from zray.protocol.units import MEMORY, STORE
 
@@ -444,9 +444,7 @@ def _request_stop(path: str) -> None:
 
 
 def _print_stop_wait(client: AdminClient) -> None:
-    # A node below cluster version 7 may be of a release that does not know the query.
-    unknown: dict[str, Any] = {"calls": [], "left_s": UPGRADE_DRAIN_S - _QUIET_STOP_S}
-    if wait := client.query("stop_wait") if client.cluster_version >= 7 else unknown:
+    if wait := client.query("stop_wait"):
         text = f"waiting up to {wait['left_s']:.0f} s for running calls; --force does not wait"
         print(f"zray-node: {text}", *wait["calls"], sep="\n  ", file=sys.stderr, flush=True)
 

@@ -200,7 +200,7 @@ def _show(report: dict[str, Any]) -> None:
         _show_resources(report)
         _show_load(report)
     statuses = list(report["status_of"].values()) or [report]
-    if shed := sum(each.get("calls_shed", 0) for each in statuses):  # Release 0.5 sheds none.
+    if shed := sum(each["calls_shed"] for each in statuses):
         console.print(f"  calls shed: {shed}, which overloaded actors could not finish in time")
     _show_usage(statuses)
     _show_devices(report["devices"])

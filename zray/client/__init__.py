@@ -34,7 +34,6 @@ CoreWorker (core_worker.py) assembles these parts. Each one is given only those 
 Used by those parts, or built on them:
 
     global_state.py        init(), shutdown() and the core worker of this process
-    cluster_version.py     refuses features that the cluster version does not allow yet
     kv_table.py            one namespace of the GCS's key-value table
     method_signature.py    checks the arguments of actor calls in the caller
     dynamic_returns.py     generators with num_returns="dynamic" or 1

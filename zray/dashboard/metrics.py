@@ -154,7 +154,7 @@ def _built_in(results: dict[str, Any]) -> Iterator[Metric]:
     for status in islice(results["status"]["status_of"].values(), 1):
         yield from autoscaler_families([TypeStatus(**row) for row in status.get("autoscaler", ())])
     yield from _stalls(results["status"]["stalled_actors"])
-    shed = sum(each.get("calls_shed", 0) for each in results["status"]["status_of"].values())
+    shed = sum(each["calls_shed"] for each in results["status"]["status_of"].values())
     yield CounterMetricFamily("zray_calls_shed", "Calls that overloaded actors have skipped", shed)
     yield _limits_reached(results["status"]["status_of"].values())
     problems = len(results["status"]["problems"])

@@ -160,8 +160,7 @@ spec:
                   dir=/var/lib/zray/node
                   # A rollout must wait until the tables and the journals have their copies again.
                   # Only a start is checked, or one full disk would make all pods unready.
-                  # Release 0.5 lacks the option, and exits with 2.
-                  [ -e /run/zray/caught-up ] || zray-node status --ready --dir $dir || [ $? = 2 ]
+                  [ -e /run/zray/caught-up ] || zray-node status --ready --dir $dir
                   # This command succeeds only if the node has joined, and the GCS has a leader.
                   zray-node gcs --json --dir $dir
                   touch /run/zray/caught-up

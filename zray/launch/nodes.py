@@ -26,7 +26,6 @@ from zray.net.poller import is_readable
 from zray.protocol import knobs
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, NODE_START_TIMEOUT_S
 from zray.protocol.sizes import truncated
-from zray.protocol.version import own_release
 
 _POLL_S = 0.01
 _PREFIX = "zray-"
@@ -250,11 +249,11 @@ def _wait_joined(directory: str, cluster: dict[str, Any]) -> None:
             for address, reason in status["refused"].items():
                 kind = "driver" if is_driver else "node"
                 keys = "keys=, ZRAY_KEYS" if is_driver else "--keys"
-                hint = f"Do both have keys of the same cluster ({keys})?"
+                is_about_releases = "(protocol" in reason
+                hint = f" Do both have keys of the same cluster ({keys})?"
                 raise errors.NodeStartError(
                     f"{address.removeprefix('tcp://')} does not let this {kind} join: {reason}."
-                    # An earlier release cannot name this one.
-                    f" {f'This is {own_release()}.' if '(protocol' in reason else hint}"
+                    + ("" if is_about_releases else hint)
                 )
             if status["waiting"]:
                 return

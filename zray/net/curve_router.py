@@ -385,8 +385,8 @@ def announce(socket: Socket, peer: bytes) -> None:
 
 
 def _announced_name(frame: zmq.Frame) -> bytes:
-    """Return the name in the handshake's metadata, or b"". Earlier releases add a suffix."""
+    """Return the name in the handshake's metadata, or b""."""
     try:
-        return bytes.fromhex(str(frame.get(PEER_PROPERTY)).partition(".")[0])
+        return bytes.fromhex(str(frame.get(PEER_PROPERTY)))
     except zmq.ZMQError, ValueError:
         return b""  # A third-party client need not have a name.

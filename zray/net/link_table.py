@@ -26,7 +26,7 @@ from typing import Protocol
 
 from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import called, move, run_all
-from zray.protocol import knobs, messages, version
+from zray.protocol import knobs, messages
 from zray.protocol.codec import encode, kind_of
 from zray.protocol.ids import ProcessId
 from zray.protocol.limits import ENVELOPE_BYTES_MAX, LINK_ID_BYTES
@@ -187,7 +187,7 @@ class LinkTable:
             asked = self._asked_at.items()
             self._asked_at = {each: at for each, at in asked if now - at < _ASK_AGAIN_S}
         count = self._calls[peer] = self._calls.get(peer, 0) + 1
-        if count < _OFTEN_CALLS or version.in_use() < messages.OpenLink.since:
+        if count < _OFTEN_CALLS:
             return
         if peer not in self._asked_at or now - self._asked_at[peer] >= _ASK_AGAIN_S:
             self._asked_at[peer] = now

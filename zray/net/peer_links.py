@@ -447,8 +447,6 @@ class PeerLinks:
         link.route, link.route_age_s = route, 0.0
         if route is None:
             return
-        if route.is_dialled and not route.hop and link.peer == packets.ANY_NODE:
-            self._routes.send(route, packets.version_notice(self._routes.address, link.endpoint))
         self._transmit(link, link.stream.go_back())
         self._signal(link, packets.PROBE)
 

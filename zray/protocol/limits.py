@@ -9,6 +9,9 @@ from zray.protocol import knobs
 PROTOCOL_VERSION = 8
 """The newest protocol version of this release. version.py has the rules for older ones."""
 
+OLDEST_PROTOCOL_VERSION = 7
+"""The oldest protocol version that this release can use. It is the newest one of release 0.6."""
+
 INLINE_BYTES_MAX = knobs.tunes(64 * 1024)
 """Values up to this size are sent inside messages. Larger ones go to shared memory."""
 

@@ -32,12 +32,11 @@ that node or FORWARDED on the way from it, and the fields that zray/net/link_rou
 
 import enum
 import struct
-from typing import Any
 
 from .codec import convert
 from .ids import PROCESS_ID_BYTES, NodeId
-from .packing import packb, unpackb
-from .version import HANDSHAKE_VERSION, Release, earlier_release
+from .packing import unpackb
+from .version import Release
 
 _LINK_HELLO = 112
 MARKER = 0xC1
@@ -49,6 +48,9 @@ SOURCE_AT = slice(2, 2 + PROCESS_ID_BYTES)
 ANY_NODE = bytes(PROCESS_ID_BYTES)
 
 DATA, DATAGRAM, PROBE, END, ACK, GAP, RESET, REJECT, FORWARD, FORWARDED = range(10)
+
+OWN_VERSION_NOTICE = b"\x94\x05p\x00\x83\xa6notice"
+"""The start of a bare message that a node of release 0.6 sends when it dials. It needs no reply."""
 
 _OUTBOUND_ONLY = ".invalid:0"
 """The domain is reserved for names that never resolve (RFC 6761)."""
@@ -72,27 +74,12 @@ def is_packet(header: bytes) -> bool:
     return len(header) >= PREFIX.size and header[0] == MARKER
 
 
-def version_notice(own_address: str, dialled: str) -> bytes:
-    """Return a bare LINK_HELLO, from which a node before protocol 5 learns the version."""
-    details = {"notice": True, "address": own_address, "to": dialled}
-    return packb((HANDSHAKE_VERSION, _LINK_HELLO, 0, details))
-
-
-OWN_VERSION_NOTICE = b"".join(version_notice("", "").partition(b"notice")[:2])
-"""The start of a version notice that needs no reply."""
-
-
-def version_rejection(reason: str, dialled: str) -> bytes:
-    """Return the LINK_HELLO that rejects a node of a release before protocol 4."""
-    return packb((HANDSHAKE_VERSION, _LINK_HELLO, 0, {"refused": reason, "answers": dialled}))
-
-
-def parse_any_hello(header: bytes) -> tuple[Release, dict[str, Any]] | None:
-    """Return the sender's release and the details of a LINK_HELLO of any protocol, or None."""
+def release_in_hello(header: bytes) -> Release | None:
+    """Return the sender's release if the header is a LINK_HELLO, whatever its other details are."""
     try:
         version, kind, reserved, details, *_later = unpackb(header, strict_map_key=False)
-        if type(version) is int and (kind, reserved) == (_LINK_HELLO, 0) and type(details) is dict:
-            return convert(details.get("release", earlier_release(version)), Release), details
+        if type(version) is int and (kind, reserved) == (_LINK_HELLO, 0):
+            return convert(details["release"], Release)
     except Exception:  # msgpack raises a dozen types for malformed input.
         return None
     return None

@@ -249,8 +249,6 @@ class Receipt(ToWorker, tag=199):
     """The reply to ASK_RECEIPT: those of its tasks that have an outcome, and so get no retry."""
 
     sender = "client"
-    since = 6
-    is_answer = True
     tasks: list[CallingTask]
 
 
@@ -353,7 +351,6 @@ class AskReceipt(ToClient, tag=198):
     """Asks whether the results of these tasks have arrived, so actors can forget their calls."""
 
     sender = "worker"
-    since = 6
     tasks: list[CallingTask]
 
 
@@ -629,7 +626,6 @@ class OpenLink(Rpc, tag=222):
     """
 
     sender = "client"
-    since = 7
     peer: ProcessId
     label: Annotated[bytes, Meta(max_length=64)] = b""
 
@@ -641,8 +637,6 @@ class CloseLink(Rpc, tag=223):
     """
 
     sender = "client"
-    since = 7
-    is_answer = True
     link: bytes
     has_ended: bool
 
@@ -704,7 +698,6 @@ class AwaitsReaders(Rpc, tag=221):
     """The worker starts no task, because its callers do not read their results, or it resumes."""
 
     sender = "worker"
-    since = 6
     is_waiting: bool
 
 
@@ -712,7 +705,6 @@ class ProvisionalReport(Rpc, tag=206):
     """The node prints this text when the worker or its job ends. An empty text retracts it."""
 
     sender = "worker"
-    since = 6
     number: Count
     text: str
 
@@ -889,7 +881,6 @@ class CallsBlocked(Rpc, tag=211):
     """These calls have stalled their actors, so the node looks for a deadlock."""
 
     sender = "worker"
-    since = 6
     calls: list[BlockedCall]
 
 
@@ -919,8 +910,6 @@ class QuiesceReply(Rpc, tag=217):
     """
 
     sender = "worker"
-    since = 6
-    is_answer = True
     round: bytes
     is_idle: bool
     has_ahead: bool = False
@@ -1172,18 +1161,17 @@ class SubscriptionChanges(NamedTuple):
 
 
 class ReadSubscriptionChanges(Request, tag=177):
-    """Requests the subscriptions of a topic that have changed after a revision of this node.
+    """Requests the subscriptions of a topic that have changed after a revision of this node."""
 
-    It replaces READ_SUBSCRIPTIONS.
-    """
-
-    since = 7
     topic: bytes
     after: Count
 
 
 class ReadSubscriptions(Request, tag=120):
-    """Requests [key, value] for each subscription of a topic. A known key gets no value."""
+    """Requests [key, value] for each subscription of a topic. A known key gets no value.
+
+    Only a process of release 0.6 sends it, until that process has learned the cluster version.
+    """
 
     prefix: bytes
     known: list[bytes]
@@ -1207,7 +1195,6 @@ class Resolve(Request, tag=239):
     node reads only the catalog, and so waits for no revival.
     """
 
-    since = 6
     address: Address
     holder_ref: ObjectId | None
 
@@ -1257,7 +1244,6 @@ class Inspect(Request, tag=57):
 class CancelJob(Request, tag=219):
     """Ends the driver of a job that is not detached, on any node. The reply does not wait."""
 
-    since = 6
     job: ProcessId
 
 
@@ -1367,7 +1353,6 @@ class KeptCalls(Control, tag=234):
 class LinkBacklog(Control, tag=203):
     """Tells a process with actors to park or to resume the calls from a node with a slow link."""
 
-    since = 6
     receiver = "worker"
     node: NodeId
     is_behind: bool
@@ -1379,7 +1364,6 @@ class LinkOpened(Control, tag=224):
     It carries the descriptors of the socket and of any resend log, which have these inodes.
     """
 
-    since = 7
     receiver = "client"
     link: bytes
     peer: ProcessId
@@ -1393,8 +1377,6 @@ class LinkOpened(Control, tag=224):
 class LinkClosed(Control, tag=240):
     """Tells a process to close an idle direct link. Without an id, a request has failed."""
 
-    since = 7
-    is_answer = True
     receiver = "client"
     link: bytes
     label: bytes
@@ -1449,7 +1431,6 @@ class Quiesce(Control, tag=216):
     """
 
     receiver = "worker"
-    since = 6
     round: bytes
     hold_s: Seconds
     admission: Admission = Admission.NONE

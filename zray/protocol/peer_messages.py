@@ -335,7 +335,6 @@ class WorkerGranted(PeerMessage, tag=116):
 class WithdrawRequest(PeerMessage, tag=218):
     """The sender no longer needs a standing REQUEST_WORKER. There is no reply."""
 
-    since = 6
     senders = _NODES_AND_CLIENTS
     request: Count
 
@@ -609,7 +608,6 @@ class Held(Reply, tag=229, kw_only=True):
 class RequestLink(Request, tag=241, kw_only=True):
     """Asks for a direct link between two processes. certificate is that of the sender."""
 
-    since = 7
     caller: ProcessId
     callee: ProcessId
     label: Annotated[bytes, Meta(max_length=64)]
@@ -622,8 +620,6 @@ class RequestLink(Request, tag=241, kw_only=True):
 class LinkGranted(Reply, tag=242, kw_only=True):
     """The reply to REQUEST_LINK: the port to dial, and its ticket, which is empty in a refusal."""
 
-    since = 7
-    is_answer = True
     ticket: Annotated[bytes, Meta(max_length=LINK_ID_BYTES)] = b""
     port: Annotated[int, Meta(ge=0, le=65535)] = 0
     certificate: _Certificate = b""
@@ -842,7 +838,6 @@ class JournalCopy(JournalData, tag=195):
 class CompareJournal(Request, tag=204, kw_only=True):
     """Asks how far the receiver's copy of a record's journal goes, before a claim of another."""
 
-    since = 6
     record: bytes
 
 
@@ -852,8 +847,6 @@ class JournalCompared(Reply, tag=205, kw_only=True):
     is_ahead means that the sender has the journal of a later actor than the record's.
     """
 
-    since = 6
-    is_answer = True
     calls: Count
     is_ahead: bool
 
@@ -1146,13 +1139,10 @@ class Output(PeerMessage, tag=140):
 class OutputProbe(Request, tag=200, kw_only=True):
     """Asks the receiver to acknowledge the sender's earlier OUTPUT messages."""
 
-    since = 6
-
 
 class FlushOutput(Request, tag=201, kw_only=True):
     """Asks for the queued lines of a job of the sender, whose driver exits."""
 
-    since = 6
     senders = _ALL
     job: JobId
 
@@ -1163,8 +1153,6 @@ class FlushOutput(Request, tag=201, kw_only=True):
 class OutputAck(Reply, tag=202, kw_only=True):
     """The reply to OUTPUT_PROBE and to FLUSH_OUTPUT."""
 
-    since = 6
-    is_answer = True
     senders = _ALL
 
 
@@ -1174,7 +1162,6 @@ class DeadlockWarning(PeerMessage, tag=212):
     The driver gets it unless an earlier warning had one of the same subjects.
     """
 
-    since = 6
     uses_barrier = False
     caller: ProcessId
     subjects: list[str]
@@ -1333,7 +1320,6 @@ class Drain(PeerMessage, tag=135):
 class CancelDriver(PeerMessage, tag=220):
     """Ends a driver of the receiver, or asks the receiver to pass that on to the driver's node."""
 
-    since = 6
     senders = _NODES_AND_CLIENTS
     uses_barrier = False
     job: ProcessId

@@ -1,9 +1,9 @@
 """The releases of zray, and the rules for the protocol version that they use together.
 
-A release can use its own protocol, PROTOCOL_VERSION in limits.py, and the one before. The GCS
-stores the *cluster version*, as etcd does (brokers/gcs/cluster_version.py), and each node passes it
-on to its processes. Code that sends or stores something new first asks in_use(). Readers never ask,
-because another process may learn of a raise first.
+A release can use the protocols from OLDEST_PROTOCOL_VERSION to PROTOCOL_VERSION (limits.py). The
+GCS stores the *cluster version*, as etcd does (brokers/gcs/cluster_version.py), and each node
+passes it on to its processes. Code that sends or stores something new first asks in_use(). Readers
+never ask, because another process may learn of a raise first.
 """
 
 import sys
@@ -17,11 +17,7 @@ PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 VERSION = "0.7.0"
 
 HANDSHAKE_VERSION = 5
-"""The first protocol whose handshake has a range of versions. Every later LINK_HELLO starts with
-this number too. The earlier protocols work only with themselves."""
-
-_EARLIER = {1: "0.1.0", 2: "0.1.0", 3: "0.2.0", 4: "0.3.0"}
-"""The names of those earlier releases, by protocol version."""
+"""The number with which every LINK_HELLO starts. Its details name the sender's release."""
 
 _cluster_version = 0
 
@@ -54,13 +50,7 @@ class Release(NamedTuple):
 
 
 def own_release() -> Release:
-    newest = limits.PROTOCOL_VERSION
-    return Release(VERSION, newest - 1 if newest > HANDSHAKE_VERSION else newest, newest)
-
-
-def earlier_release(protocol: int) -> Release:
-    """Return the release of a peer that names a single protocol and no range."""
-    return Release(_EARLIER.get(protocol, ""), protocol, protocol)
+    return Release(VERSION, limits.OLDEST_PROTOCOL_VERSION, limits.PROTOCOL_VERSION)
 
 
 def in_use(cluster_version: int = 0) -> int:
@@ -71,11 +61,6 @@ def in_use(cluster_version: int = 0) -> int:
     """
     own = own_release()
     return max(own.oldest, min(cluster_version or _cluster_version, own.newest))
-
-
-def is_known() -> bool:
-    """Return whether this process has learned the cluster version."""
-    return bool(_cluster_version)
 
 
 def too_new(feature: str, since: int, cluster_version: int) -> str:

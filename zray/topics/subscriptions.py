@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.actor.handle import ActorMethod, _restore_weak_method
 from zray.client.kv_table import Table
-from zray.protocol import messages, version
+from zray.protocol import messages
 from zray.protocol.method_names import PINNED, STAMP, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import BRIDGES_NAMESPACE
@@ -221,12 +221,8 @@ class Subscriptions:
         return [*checked.values()]
 
     def _read_changes(self) -> messages.SubscriptionChanges:
-        request = self._runtime.rpc.request
-        if version.in_use() < messages.ReadSubscriptionChanges.since:
-            rows = request(messages.ReadSubscriptions(self._topic, []))
-            return messages.SubscriptionChanges(self._revision, True, rows)
-        reply = request(messages.ReadSubscriptionChanges(self._topic, self._revision))
-        return messages.SubscriptionChanges(*reply)
+        request = messages.ReadSubscriptionChanges(self._topic, self._revision)
+        return messages.SubscriptionChanges(*self._runtime.rpc.request(request))
 
     def _take_due(self, key: bytes | None, sample_len: int) -> dict[bytes, Subscription]:
         with self._lock:

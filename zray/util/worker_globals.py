@@ -634,7 +634,7 @@ def with_addresses(function: Any) -> Any:
     values = {name: inner.__globals__.get(name) for name in global_names(inner.__code__) or ()}
     addresses = {k: id(v) for k, v in values.items() if not (type(v) in _PLAIN or callable(v))}
     if addresses:
-        function = partial(function)  # A worker of release 0.5 ignores its attributes.
+        function = partial(function)
         vars(function).update({_ADDRESSES: addresses, "__qualname__": inner.__qualname__})
     return function
 

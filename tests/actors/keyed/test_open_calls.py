@@ -8,7 +8,6 @@ import pytest
 from zray.actors.actor_call import ActorCall
 from zray.actors.keyed.open_calls import OpenCalls
 from zray.actors.methods.mailbox import Callers, Mailbox
-from zray.protocol import version
 
 ACTOR, CALLER = b"a" * 16, b"caller--"
 
@@ -71,10 +70,9 @@ def test_the_holes_of_an_earlier_run_are_deleted():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_restart_finds_the_holes_of_the_last_checkpoint_in_either_form(seed, monkeypatch):
+def test_a_restart_finds_the_holes_of_the_last_checkpoint(seed):
     rng, rows, unfinished, last = random.Random(seed), Rows(), set(), 0
-    for in_use in (6, 6, 7, 7, 7):
-        monkeypatch.setattr(version, "in_use", lambda in_use=in_use: in_use)
+    for _restart in range(5):
         calls = incarnation(rows, {CALLER: last})
         assert calls.expected == {(CALLER, number) for number in unfinished}
         assert all(admits(calls, number) for number in sorted(unfinished))
@@ -88,7 +86,14 @@ def test_a_restart_finds_the_holes_of_the_last_checkpoint_in_either_form(seed, m
             if rng.random() < 0.1:
                 calls.record_holes()
         calls.record_holes()
-        assert in_use == 7 or {*rows.values()} == {ACTOR}, "release 0.5 reads no bitmap"
+
+
+def test_the_stored_rows_of_version_6_have_one_hole_each_and_become_bitmaps() -> None:
+    numbers = ("0000000000000001", "0000000000000100", "0000000000000102")
+    rows = Rows({b"q" + CALLER + bytes.fromhex(each): ACTOR for each in numbers})
+    for _restart in range(2):
+        assert incarnation(rows, {}).expected == {(CALLER, 1), (CALLER, 256), (CALLER, 258)}
+    assert sorted(rows.values()) == [ACTOR + b"\x02", ACTOR + b"\x05"]
 
 
 def test_a_stored_bitmap_of_version_7_keeps_its_meaning():
@@ -96,8 +101,7 @@ def test_a_stored_bitmap_of_version_7_keeps_its_meaning():
     assert incarnation(rows, {}).expected == {(CALLER, 256), (CALLER, 258), (CALLER, 271)}
 
 
-def test_a_backlog_takes_few_rows_and_a_later_commit_writes_only_its_own(monkeypatch):
-    monkeypatch.setattr(version, "in_use", lambda: 7)
+def test_a_backlog_takes_few_rows_and_a_later_commit_writes_only_its_own():
     calls = incarnation(rows := Rows(), {})
     assert all(admits(calls, number) for number in range(1, 10_000))
     calls.record_holes()

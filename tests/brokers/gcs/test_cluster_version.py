@@ -22,6 +22,7 @@ def ask(tmp_path, monkeypatch):
     store = LmdbStore(str(tmp_path))
 
     def ask(command, *, by):
+        monkeypatch.setattr(limits, "OLDEST_PROTOCOL_VERSION", by.oldest)
         monkeypatch.setattr(limits, "PROTOCOL_VERSION", by.newest)
         return run(store, [command])[0]
 
@@ -99,6 +100,7 @@ def test_a_new_command_waits_for_the_raise_at_the_gcs(ask, monkeypatch):
 
 @pytest.mark.parametrize(("learned", "is_sent"), [(0, False), (5, False), (6, True), (7, True)])
 def test_a_new_message_waits_for_the_raise_at_its_sender(monkeypatch, learned, is_sent):
+    monkeypatch.setattr(limits, "OLDEST_PROTOCOL_VERSION", 5)
     monkeypatch.setattr(limits, "PROTOCOL_VERSION", 6)
     monkeypatch.setattr(messages.Ping, "since", 6)
     monkeypatch.setattr(version, "_cluster_version", learned)

@@ -1,13 +1,14 @@
-"""Tests the bounds on what a node remembers about the peers that it admits or rejects."""
+"""Tests how a node rejects peers, and the bounds on what it remembers about them."""
 
 from unittest.mock import Mock
 
 import pytest
 
-from tests.brokers.virtual_loop import VirtualLoop
 from zray.brokers.peers.acl_sync import KeyListSharing
 from zray.brokers.peers.rejections import Rejections
+from zray.protocol.packing import packb
 from zray.protocol.roles import Role
+from zray.protocol.version import own_release
 
 
 @pytest.mark.reaches("brokers.peers.rejections._BANNED_MAX", 1)
@@ -21,16 +22,14 @@ def test_a_peer_whose_ban_was_forgotten_is_banned_again():
     assert rejections.count == cluster.node_lost.call_count == 3
 
 
-@pytest.mark.reaches("brokers.peers.rejections._REJECTION_LINKS_MAX", 1)
-def test_old_releases_are_told_of_their_rejection_a_few_at_a_time():
-    cluster = Mock()
-    cluster.loop = VirtualLoop()
-    rejections = Rejections(cluster, Mock(), Mock(), Mock(), cluster.node_lost)
-    for address, wait_s in (("first", 0.0), ("skipped", 5.0), ("later", 5.0)):
-        rejections._send_rejection(Mock(), {"address": address, "to": ""}, "too old")
-        cluster.loop.advance(wait_s)
-    dialled = [call.args[1] for call in cluster.members.links.dealers.connect.call_args_list]
-    assert dialled == ["first", "later"]
+def test_a_release_without_a_common_protocol_is_told_so_despite_an_invalid_hello() -> None:
+    inbox, sender = Mock(), Mock()
+    rejections = Rejections(Mock(), inbox, Mock(), Mock(), Mock())
+    for details in ({"release": own_release()}, {"address": ""}, []):
+        assert not rejections.read_other_version(sender, packb([5, 112, 0, details]))
+    assert rejections.read_other_version(sender, packb([5, 112, 0, {"release": ["9.9", 98, 99]}]))
+    (call,) = inbox.reject.call_args_list
+    assert "this is zray 9.9 (protocols 98 to 99): install the same release" in call.args[1]
 
 
 @pytest.mark.reaches("brokers.peers.acl_sync._ADDRESSES_MAX", 2)

@@ -31,7 +31,10 @@ print(len(zray.state.ask("nodes", address=sys.argv[1])), in_use())
 
 def test_a_standalone_node_can_go_back_until_its_version_is_raised(place):
     def release(protocol):
-        patch = f"import zray.protocol.limits as limits; limits.PROTOCOL_VERSION = {protocol}"
+        patch = f"""
+            import zray.protocol.limits as limits
+            limits.OLDEST_PROTOCOL_VERSION, limits.PROTOCOL_VERSION = {protocol - 1}, {protocol}
+        """
         return {"PYTHONPATH": str(place.program(patch, "sitecustomize.py", f"v{protocol}").parent)}
 
     old, new, newer = map(release, range(CURRENT, CURRENT + 3))

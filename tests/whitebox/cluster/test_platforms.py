@@ -50,7 +50,10 @@ def test_an_error_between_two_tasks_fails_a_task_with_that_error(place, method, 
 
 @pytest.mark.long
 def test_a_node_of_the_previous_release_is_reported_and_can_be_stopped(place):
-    other_protocol = "import zray.protocol.limits as limits; limits.PROTOCOL_VERSION = 2"
+    other_protocol = """
+        import zray.protocol.limits as limits
+        limits.OLDEST_PROTOCOL_VERSION = limits.PROTOCOL_VERSION = 2
+    """
     site = place.program(other_protocol, "sitecustomize.py", "site").parent
     node = ["--dir", str(place.node)]
     started = place.run("start", *node, "--num-cpus", "1", env={"PYTHONPATH": str(site)})

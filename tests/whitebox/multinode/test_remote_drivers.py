@@ -31,6 +31,7 @@ def test_init_fails_with_a_revoked_key(no_leaks: Snapshot, tmp_path: Path) -> No
 
 OTHER_VERSION = """
 import zray.protocol.limits
+zray.protocol.limits.OLDEST_PROTOCOL_VERSION = 98
 zray.protocol.limits.PROTOCOL_VERSION = 99
 """
 

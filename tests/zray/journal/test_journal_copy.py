@@ -170,7 +170,6 @@ def compact(shard):
 @pytest.fixture
 def any_size(monkeypatch):
     monkeypatch.setattr(database_module, "_COMPACTED_BYTES_MIN", 1)
-    monkeypatch.setattr(database_module, "in_use", lambda: 7)
 
 
 @pytest.mark.parametrize("has_checkpoint", [False, True])
@@ -218,11 +217,6 @@ def test_a_compaction_that_lacks_space_leaves_the_old_file(shard, any_size, monk
     assert not os.path.exists(f"{shard.path}.keys.new")
     shard.checkpoint()
     assert shard.replicate()[-1].change == DatabaseChange.UPDATE
-
-
-def test_a_cluster_of_version_6_compacts_nothing(shard, any_size, monkeypatch):
-    monkeypatch.setattr(database_module, "in_use", lambda: 6)
-    assert not shard.database.may_shrink(50)
 
 
 @pytest.mark.mandatory

@@ -58,8 +58,9 @@ def test_a_long_reason_shows_that_it_is_cut():
 
 
 def test_only_an_answer_may_be_newer_than_the_known_cluster_version(monkeypatch):
-    monkeypatch.setattr("zray.protocol.limits.PROTOCOL_VERSION", 6)
-    monkeypatch.setattr("zray.protocol.version._cluster_version", 5)
+    monkeypatch.setattr(messages.AskReceipt, "since", 99)
+    monkeypatch.setattr(messages.Receipt, "since", 99)
+    monkeypatch.setattr(messages.Receipt, "is_answer", True)
     assert encode(messages.Receipt([]))
-    with pytest.raises(LocalProtocolError, match="cluster version 6"):
+    with pytest.raises(LocalProtocolError, match="cluster version 99"):
         encode(messages.AskReceipt([]))

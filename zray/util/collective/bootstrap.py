@@ -36,7 +36,7 @@ _CONNECT_S = 5.0
 """The minimum time that the ranks of a node get to connect, however late the last one joined."""
 _LINKS_MARK = "-links-"
 """A rank that can have direct links appends this and its process id to its address. Ranks of
-release 0.5 accept any address, whereas they could not unpickle a further field of RankInfo."""
+release 0.6 send and expect the mark there."""
 _PLAIN_MARK = "-plain"
 """It precedes that mark if the rank's node has `encrypt_objects=false`."""
 _LINKED_NODES_MAX = knobs.tunes(128)

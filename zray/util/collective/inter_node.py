@@ -143,7 +143,6 @@ class Bridge:
         sequence = self._sequences[participants] = self._sequences.get(participants, 0) + 1
         own_rank = self._group.rank
         rounds = self._rounds if list(participants) == self._ranks else None
-        # A leader of an earlier release reads no vote, and its group has no links.
         vote = () if rounds is None else (int(rounds.mesh.vote()),)
         ref = self._rendezvous.exchange.remote(
             self._membership.key,

@@ -15,7 +15,7 @@ from functools import partial
 from threading import Lock
 from typing import TYPE_CHECKING
 
-from zray.protocol import knobs, messages, version
+from zray.protocol import knobs, messages
 from zray.util.collective.link_protocol import Agreement, Phase, Swap, Vote
 
 if TYPE_CHECKING:
@@ -40,7 +40,6 @@ def may_link(runtime: CoreWorker) -> bool:
     running = None if runtime.hooks.worker is None else runtime.hooks.worker.execution()
     return (
         bool(runtime.connection.welcome.get("direct_links"))
-        and version.in_use() >= messages.OpenLink.since
         and runtime.hooks.turns is None
         and not (running is not None and running.info.journal_path)
     )
