@@ -16,6 +16,7 @@ import struct
 import sys
 import types
 import typing
+from annotationlib import Format, ForwardRef
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
 
@@ -85,7 +86,7 @@ class Describer:
             return self._names[cls]
         name = self._names[cls] = f"{cls.__module__.removeprefix('zray.')}.{cls.__name__}"
         entry = self.entries[name] = {}
-        hints = _hints_of(cls)
+        hints = typing.get_type_hints(cls, include_extras=True, format=Format.FORWARDREF)
         if issubclass(cls, Struct):
             config = cls.__struct_config__
             fields = [(f.encode_name, hints[f.name], f.required) for f in structs.fields(cls)]
@@ -107,6 +108,9 @@ class Describer:
         return name
 
     def _type(self, hint):
+        if isinstance(hint, ForwardRef):  # Only type checkers import a name in it.
+            names = hint.__forward_arg__.split(" | ")
+            return " | ".join(sorted("NoneType" if each == "None" else each for each in names))
         origin, arguments = typing.get_origin(hint), typing.get_args(hint)
         if origin is Annotated:
             rules = sorted(
@@ -124,7 +128,8 @@ class Describer:
         return getattr(hint, "__name__", "...")
 
     def add_function(self, name, function):
-        parameters = inspect.signature(function).parameters.values()
+        signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
+        parameters = signature.parameters.values()
         fields = [each.name + "?" * (each.default is not each.empty) for each in parameters]
         self.entries[name] = {"fields": fields}
 
@@ -145,16 +150,6 @@ class Describer:
 def _gate(since: int) -> int:
     """Return 0 for a version that every supported peer has, and otherwise the version."""
     return since if since > own_release().oldest else 0
-
-
-def _hints_of(cls):
-    """Resolve the annotations. A name that only type checkers import stands for itself."""
-    unknown = {}
-    while True:
-        try:
-            return typing.get_type_hints(cls, localns=unknown, include_extras=True)
-        except NameError as error:
-            unknown[error.name] = type(error.name, (), {})
 
 
 def _is_meta(value):
