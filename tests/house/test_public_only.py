@@ -13,7 +13,7 @@ from functools import cache
 import pytest
 
 from tests.house.sources import PACKAGES, Source, python_files, report
-from tests.house.test_released_names import MODULES, RELEASED
+from tests.house.test_documented_names import MODULES, public_names
 
 END_TO_END = ("tests.cluster", "tests.multinode", "tests.chaos", "tests.compat", "tests.behaviour")
 SHARED = (
@@ -55,7 +55,7 @@ def _internal_modules() -> tuple[str, ...]:
     from zray.compat.moved_modules import MOVED
 
     modules = {source.module for source in python_files(*PACKAGES)} | set(MOVED)
-    return tuple(modules - set(MODULES) - set(RELEASED.read_text().splitlines()))
+    return tuple(modules - set(MODULES) - set(public_names()))
 
 
 @cache

@@ -1,11 +1,13 @@
-"""Every public name, parameter and flag of the earlier releases still exists.
+"""Every name, parameter and flag that the manual of the last release shows still exists.
 
-released_names.txt has one on each line. After a release, add that release's names to it:
-`python -m tests.house.test_released_names` prints them. Other tests check what the names do.
+documented_names.txt has one on each line. After a release, replace that file with the output of
+`python -m tests.house.test_documented_names`. Other tests check what the names do.
 """
 
 import importlib
 import inspect
+import re
+from annotationlib import Format
 from collections.abc import Iterator
 from enum import Enum
 from pathlib import Path
@@ -13,7 +15,8 @@ from typing import Any
 
 import typer
 
-RELEASED = Path(__file__).with_name("released_names.txt")
+DOCUMENTED = Path(__file__).with_name("documented_names.txt")
+REPOSITORY = Path(__file__).parents[2]
 MODULES = (
     *("zray", "zray.actor", "zray.exceptions", "zray.testing", "zray.util"),
     *("zray.util.actor_pool", "zray.util.kv", "zray.util.multiprocessing", "zray.util.queue"),
@@ -30,7 +33,7 @@ MODULES = (
 
 
 def public_names() -> list[str]:
-    """Return the current public names, in the format of released_names.txt."""
+    """Return the current public names, in the format of documented_names.txt."""
     result = {line for module in MODULES for line in _of_module(module)}
     from zray.cli.commands import app
 
@@ -78,10 +81,10 @@ def _is_ours(cls: type, member: str) -> bool:
 
 def _parameters(name: str, function: Any) -> Iterator[str]:
     try:
-        parameters = inspect.signature(function).parameters.values()
+        signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
     except TypeError, ValueError:  # Written in C.
         return
-    for each in parameters:
+    for each in signature.parameters.values():
         if each.name != "self" and not each.name.startswith("_"):
             yield f"{name}({each.name})"
 
@@ -95,11 +98,47 @@ def _of_command(name: str, command: Any) -> Iterator[str]:
         yield from _of_command(f"{name} {each}", below)
 
 
-def test_every_released_name_parameter_and_flag_still_exists():
-    released = RELEASED.read_text().splitlines()
-    assert len(released) > 100
-    gone = sorted(set(released) - set(public_names()))
-    assert not gone, f"released names are missing: {gone}"
+def shown_in(pages: list[str], names: list[str]) -> list[str]:
+    """Return the names that appear in the code blocks or the inline code of some page.
+
+    A member or a parameter counts only on a page that also shows its owner. A flag may be on
+    another page than its command, because the table of settings names no commands.
+    """
+    code = [" ".join(re.findall(r"(?s)```.*?```|`[^`]+`", page)) for page in pages]
+    words = [set(re.findall(r"\w+", each)) for each in code]
+    all_code = " ".join(code)
+    all_words = set(re.findall(r"[\w-]+", all_code))
+
+    def is_shown(name: str) -> bool:
+        if name.startswith("zray-node"):
+            return " ".join(name.split()[:2]) in all_code and set(name.split()) <= all_words
+        module = max((each for each in MODULES if name.startswith(f"{each}.")), key=len)
+        with_owner = set(re.findall(r"\w+", name.removeprefix(module))[-2:])
+        return any(with_owner <= each for each in words)
+
+    return [*filter(is_shown, names)]
+
+
+def manual_pages(repository: Path) -> list[str]:
+    """Return the text of each page for users. The examples count as code blocks."""
+    docs = repository / "docs"
+    pages = [each for each in docs.rglob("*.md") if not each.is_relative_to(docs / "internals")]
+    examples = [f"```{each.read_text()}```" for each in docs.glob("examples/**/*.py")]
+    return [each.read_text() for each in (repository / "README.md", *pages)] + examples
+
+
+def test_every_documented_name_parameter_and_flag_still_exists() -> None:
+    documented = DOCUMENTED.read_text().splitlines()
+    assert len(documented) > 100
+    gone = sorted(set(documented) - set(public_names()))
+    assert not gone, f"the last release's manual shows names that are missing: {gone}"
+
+
+def test_a_name_counts_as_shown_only_in_code_and_beside_its_owner() -> None:
+    pages = ["Call `zray.get(ref, timeout=1)`, and put it.", "```sh\nzray-node stop --force\n```"]
+    shown = ["zray.get", "zray.get(timeout)", "zray-node stop", "zray-node stop --force"]
+    others = ["zray.put", "zray.wait(timeout)", "zray-node drain --force", "zray-node stop --dir"]
+    assert shown_in(pages, shown + others) == shown
 
 
 def test_the_functions_of_the_state_api_have_their_own_names():
@@ -108,4 +147,4 @@ def test_the_functions_of_the_state_api_have_their_own_names():
 
 
 if __name__ == "__main__":
-    print("\n".join(public_names()))
+    print("\n".join(shown_in(manual_pages(REPOSITORY), public_names())))
