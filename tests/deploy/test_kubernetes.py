@@ -143,14 +143,10 @@ def test_a_pod_waits_for_the_copies_after_each_start_and_then_only_for_a_leader(
         return not play.run(*shell, script, POD_NAME="zray-0", POD_NAMESPACE="lab").returncode
 
     probe, start = node["readinessProbe"]["exec"]["command"], node["command"]
-    assert [run(probe, status=code) for code in (3, 4, 4, 0, 4)] == [False] * 3 + [True] * 2
+    assert [run(probe, status=code) for code in (2, 3, 4, 0, 4)] == [False] * 3 + [True] * 2
     assert not run(probe, status=0, gcs=1)
     assert run(start, status=0)
     assert not run(probe, status=4)
-    # An image of release 0.5 refuses --ready as wrong usage, and a rollback to it must not hang.
-    assert not run(probe, status=2, gcs=1)
-    assert not run(probe, status=4)
-    assert run(probe, status=2)
     for line in set(play.log):
         check_command_line(line.split())
 

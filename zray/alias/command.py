@@ -5,7 +5,6 @@ Scripts parse the output of `ray status` and `ray job`, so those lines have Ray'
 
 import json
 import os
-import re
 import shlex
 import shutil
 import sys
@@ -226,14 +225,6 @@ def shell_command(words: list[str]) -> str:
             f"`ray job submit` quotes every word, so {operators[0]} would not reach the shell."
             " Pass the whole command as one word, such as -- 'python a.py && python b.py'",
             option="entrypoint",
-        )
-    # Release 0.4 left these operators and variables unquoted.
-    pattern = r"[|;<]|[12&]?>>?|[12]?>&[12]|(\S*[=/:,])?\$\{?[A-Za-z_]\S*"
-    if syntax := [word for word in words if re.fullmatch(pattern, word)]:
-        print(
-            f"zray: `ray job submit` quotes every word, so the program gets {syntax[0]!r} as it is."
-            " If the job's shell should interpret it, pass the whole command as one word",
-            file=sys.stderr,
         )
     return shlex.join(words)
 

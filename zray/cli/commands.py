@@ -1157,9 +1157,6 @@ def bench(
     raise typer.Exit(bench.bench(num_cpus, quick=quick, as_json=as_json))
 
 
-# "page" is the earlier name of the command; scripts may still use it.
-app.command("page", hidden=True)(dashboard)
-
 for _group in (app, keys_app, gcs_app, alias_app):
     _group.info.cls = RootGroup if _group is app else Group
     for _command in _group.registered_commands:

@@ -172,11 +172,6 @@ class CoreWorker:
         return self.tasks.call_timers
 
     @property
-    def directory(self) -> str:
-        """The node's directory. Programs written for release 0.1 read it here."""
-        return self.connection.directory
-
-    @property
     def is_remote_driver(self) -> bool:
         """Whether this is a zray:// driver, whose node ends with it while the cluster goes on."""
         return self.connection.role == "driver" and self.connection.welcome["role"] != "node"

@@ -18,14 +18,7 @@ def add_methods(shards: list[ActorHandle], methods: dict[str, MethodSpec]) -> No
         vars(shard).update(_specs={**specs, SHARD_CODE: own}, _packed=None)
 
 
-class _ReleasedName(type):
-    """Makes isinstance() accept the ordinary objects that have replaced a class."""
-
-    def __instancecheck__(cls, value: Any) -> bool:
-        return isinstance(value, cls.__bases__) and getattr(value, "_key", None) is not None
-
-
-class KeyedHandle(ActorHandle, metaclass=_ReleasedName):
+class KeyedHandle(ActorHandle):
     """Loads a key's handle as an ActorHandle."""
 
     def __new__(cls, *fields: Any, **_unused: Any) -> Any:
@@ -33,7 +26,7 @@ class KeyedHandle(ActorHandle, metaclass=_ReleasedName):
         return actors._handle_of(packed_key)
 
 
-class KeyedMethod(ActorMethod, metaclass=_ReleasedName):
+class KeyedMethod(ActorMethod):
     """Loads a key's method as an ActorMethod."""
 
     __slots__ = ()

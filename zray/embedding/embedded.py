@@ -356,7 +356,8 @@ class Embedded:
             self._runtime.log_dropped_errors()
             self._attach(session.runtime, session.served)
             global_state.replace_session(session.runtime, session.node)
-            _log.warning("zray: connected again, to the node at %s", session.runtime.directory)
+            directory = session.runtime.connection.directory
+            _log.warning("zray: connected again, to the node at %s", directory)
             for callback in self._reconnect_callbacks:
                 self.callbacks.call_soon(callback)
         must_raise = is_news and reconnector is None and self._draining is None

@@ -87,7 +87,7 @@ def directories(request, promptly, cluster):
     """The directories of this process's node, and of the node for other programs."""
     if request.param == "standalone":
         with zray.init("local", num_cpus=2, namespace="shared"):
-            yield (global_state.runtime().directory,) * 2
+            yield (global_state.runtime().connection.directory,) * 2
     else:
         first, second = cluster.add_node(), cluster.add_node()
         with zray.init(address=second.directory, namespace="shared"):
@@ -176,7 +176,7 @@ for number in range(12):
 def test_spilled_values_keep_their_classes(promptly, own_nodes, no_leaks):
     with zray.init("local", num_cpus=1, namespace="shared", object_store_memory=40 << 20):
         keeper = zray.remote(num_cpus=0)(Keeper).options(name="keeper").remote()
-        directory = global_state.runtime().directory
+        directory = global_state.runtime().connection.directory
         run(PRELUDE + SPILLER, directory)
         others = []
 
@@ -362,7 +362,7 @@ def test_status_names_a_stopped_process_until_it_answers(promptly, own_nodes, no
             return [each for each in admin.query("status")["problems"] if "unused code" in each]
 
     with shrunk({"brokers.handlers.code_holders._SILENCE_S": 0.5}), zray.init("local", num_cpus=1):
-        directory = global_state.runtime().directory
+        directory = global_state.runtime().connection.directory
         echo = zray.remote(num_cpus=0)(Echo).remote()
         os.kill(pid := zray.get(echo.pid.remote()), signal.SIGSTOP)
         run(PRELUDE + SENTINEL, directory)

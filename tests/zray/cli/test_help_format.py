@@ -1,9 +1,8 @@
-"""The command groups, the hidden alias and the value placeholders of `zray-node --help`."""
+"""The command groups and the value placeholders of `zray-node --help`."""
 
 import re
 
 import pytest
-import typer
 from typer.testing import CliRunner
 
 from zray.cli import dashboard, nodes
@@ -23,21 +22,13 @@ def test_help_lists_every_command_under_its_heading():
     assert listed == [("Options", ()), *PANELS.items()]
 
 
-def test_page_is_the_only_hidden_command_and_has_the_flags_of_dashboard():
-    commands = typer.main.get_command(app).commands
-    assert [name for name, command in commands.items() if command.hidden] == ["page"]
-    flags = {name: [each.opts for each in commands[name].params] for name in ("page", "dashboard")}
-    assert flags["page"] == flags["dashboard"]
-
-
-@pytest.mark.parametrize("name", ["dashboard", "page"])
-def test_both_names_serve_the_dashboard(name, monkeypatch):
+def test_the_dashboard_command_passes_on_its_flags(monkeypatch):
     served = []
     monkeypatch.setattr(nodes, "running_directory", lambda directory: directory)
     monkeypatch.setattr(
         dashboard, "serve_dashboard", lambda *arguments: served.append(arguments) or 0
     )
-    result = CliRunner().invoke(app, [name, "--dir", "node", "--port", "7", "--open"])
+    result = CliRunner().invoke(app, ["dashboard", "--dir", "node", "--port", "7", "--open"])
     assert result.exit_code == 0, result.output
     ((directory, options),) = served
     assert (directory, options["port"], options["open_browser"]) == ("node", 7, True)

@@ -109,11 +109,3 @@ def test_the_shell_of_a_job_interprets_only_a_single_word(words, output) -> None
 def test_a_list_of_commands_in_several_words_is_refused(operator) -> None:
     with pytest.raises(ValueError, match="whole command as one word"):
         shell_command(["python", "a.py", operator, "python", "b.py"])
-
-
-@pytest.mark.parametrize("word", [";", "|", ">", "2>&1", "$OUT/x", "--to=${OUT}"])
-def test_a_warning_names_quoted_shell_syntax(word, capsys) -> None:
-    shell_command(["bash", "-c", "echo $OUT | cat"])
-    assert not capsys.readouterr().err
-    shell_command(["python", "a.py", word, "b"])
-    assert f"gets {word!r} as it is" in capsys.readouterr().err
