@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from zray import errors
 from zray.protocol import messages, outcome, peer_messages
-from zray.protocol.addresses import DURABLE, HOLDER, INFERRED, Address
 from zray.protocol.attempts import checksum_in
 from zray.protocol.codec import Message
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
@@ -572,18 +571,6 @@ def _holder(node: Node, process: Process, reply_object: bytes) -> Callable[[Acto
 def _list_named(node: Node, process: Process, rpc: messages.ListNamed) -> None:
     if not node.defer_rpc(process, rpc):
         _reply_with(node, process, node.shared_tables.actor_names(rpc.namespace))
-
-
-@_handles(messages.HasDurableState)
-def _has_durable_state(node: Node, process: Process, rpc: messages.HasDurableState) -> None:
-    address = Address(rpc.namespace, rpc.name, "", DURABLE)
-    _reply_with(node, process, node.journaled_names.may_return(address))
-
-
-@_handles(messages.MayRevive)
-def _may_revive(node: Node, process: Process, rpc: messages.MayRevive) -> None:
-    address = Address(rpc.namespace, rpc.name, rpc.actor.hex(), INFERRED if rpc.actor else HOLDER)
-    _reply_with(node, process, node.journaled_names.may_return(address))
 
 
 @_handles(messages.RepairJournal)

@@ -61,6 +61,8 @@ EXCUSED: dict[str, str] = {
     "protocol.specs.TaskSpec": "`any_attempt` is now `comparison`, and a bool under version 5",
     "actors.recovery.attempts.SentCall": "`puts` is now `marks`, and has no ids under version 5",
     "protocol.method_names.REQUEST_SINCE": "it was a gate on version 7, and was never sent",
+    "protocol.messages.HasDurableState": "release 0.5 was the last one to send it",
+    "protocol.messages.MayRevive": "release 0.5 was the last one to send it",
 }
 """The reason for each entry that differs from the previous version in a harmless way, such as a
 renamed field, or a message that only the version before that one has sent."""

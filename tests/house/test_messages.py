@@ -12,7 +12,7 @@ from zray.protocol.codec import kind_of, kinds_of, name_of
 LOCAL = kinds_of(messages.LocalMessage)
 PEER = kinds_of(peer_messages.PeerMessage)
 ROLES = {"client", "driver", "worker", "node", "process", "zygote", "node or lease holder"}
-OF_LAST_RELEASE = (messages.HasDurableState, messages.MayRevive)
+OF_LAST_RELEASE = (messages.ReadSubscriptions,)
 """Only a process of the last release sends these, until it has learned the cluster version."""
 
 

@@ -1189,7 +1189,7 @@ class Group(Request, tag=67):
 
 
 class Resolve(Request, tag=239):
-    """Asks where the actor of an address is. It replaces HAS_DURABLE_STATE and MAY_REVIVE.
+    """Asks where the actor of an address is.
 
     The reply is [that of NAMED_ACTOR, false if the address has ended]. Without `holder_ref`, the
     node reads only the catalog, and so waits for no revival.
@@ -1197,24 +1197,6 @@ class Resolve(Request, tag=239):
 
     address: Address
     holder_ref: ObjectId | None
-
-
-class HasDurableState(Request, tag=77):
-    """Asks whether an actor of this name has state from durable=True, whether or not it runs."""
-
-    namespace: str
-    name: str
-
-
-class MayRevive(Request, tag=255):
-    """Asks whether the catalog has a journal of this name whose actor has not ended for good.
-
-    With `actor`, the journal must be that actor's, or that of a revived one.
-    """
-
-    namespace: str
-    name: str
-    actor: bytes = b""
 
 
 class RepairJournal(Request, tag=196):
