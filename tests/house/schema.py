@@ -16,6 +16,7 @@ import struct
 import sys
 import types
 import typing
+from annotationlib import Format, ForwardRef
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
 
@@ -59,6 +60,9 @@ ACTORS = (
 EXCUSED: dict[str, str] = {
     "protocol.specs.TaskSpec": "`any_attempt` is now `comparison`, and a bool under version 5",
     "actors.recovery.attempts.SentCall": "`puts` is now `marks`, and has no ids under version 5",
+    "protocol.method_names.REQUEST_SINCE": "it was a gate on version 7, and was never sent",
+    "protocol.messages.HasDurableState": "release 0.5 was the last one to send it",
+    "protocol.messages.MayRevive": "release 0.5 was the last one to send it",
 }
 """The reason for each entry that differs from the previous version in a harmless way, such as a
 renamed field, or a message that only the version before that one has sent."""
@@ -84,7 +88,7 @@ class Describer:
             return self._names[cls]
         name = self._names[cls] = f"{cls.__module__.removeprefix('zray.')}.{cls.__name__}"
         entry = self.entries[name] = {}
-        hints = _hints_of(cls)
+        hints = typing.get_type_hints(cls, include_extras=True, format=Format.FORWARDREF)
         if issubclass(cls, Struct):
             config = cls.__struct_config__
             fields = [(f.encode_name, hints[f.name], f.required) for f in structs.fields(cls)]
@@ -94,7 +98,7 @@ class Describer:
             if config.tag is not None:
                 entry["kind"] = config.tag
             if issubclass(cls, Message):
-                entry["since"] = cls.since
+                entry["since"] = _gate(cls.since)
             if issubclass(cls, Record):
                 self.entries[f"{name}.SCHEMA"] = {"value": repr(cls.SCHEMA)}
         else:
@@ -106,6 +110,9 @@ class Describer:
         return name
 
     def _type(self, hint):
+        if isinstance(hint, ForwardRef):  # Only type checkers import a name in it.
+            names = hint.__forward_arg__.split(" | ")
+            return " | ".join(sorted("NoneType" if each == "None" else each for each in names))
         origin, arguments = typing.get_origin(hint), typing.get_args(hint)
         if origin is Annotated:
             rules = sorted(
@@ -123,7 +130,8 @@ class Describer:
         return getattr(hint, "__name__", "...")
 
     def add_function(self, name, function):
-        parameters = inspect.signature(function).parameters.values()
+        signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
+        parameters = signature.parameters.values()
         fields = [each.name + "?" * (each.default is not each.empty) for each in parameters]
         self.entries[name] = {"fields": fields}
 
@@ -141,14 +149,9 @@ class Describer:
                     self.entries[f"{module_name}.{name}.{each.name}"] = {"value": repr(each.value)}
 
 
-def _hints_of(cls):
-    """Resolve the annotations. A name that only type checkers import stands for itself."""
-    unknown = {}
-    while True:
-        try:
-            return typing.get_type_hints(cls, localns=unknown, include_extras=True)
-        except NameError as error:
-            unknown[error.name] = type(error.name, (), {})
+def _gate(since: int) -> int:
+    """Return 0 for a version that every supported peer has, and otherwise the version."""
+    return since if since > own_release().oldest else 0
 
 
 def _is_meta(value):
@@ -238,7 +241,11 @@ def path_of(version):
 
 
 def recorded(version):
-    return json.loads(path_of(version).read_text())
+    entries = json.loads(path_of(version).read_text())
+    for entry in entries.values():
+        if "since" in entry:
+            entry["since"] = _gate(entry["since"])
+    return entries
 
 
 def main():
