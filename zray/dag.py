@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 from zray import errors
 from zray.alias import import_hooks
+from zray.serialization.containers import MAPPINGS
 
 _Run = dict[int, Any]
 """The results of one execute(), by the id() of each node."""
@@ -90,8 +91,8 @@ def _resolve(value: Any, run: _Run) -> Any:
         return _result(value, run)
     if type(value) in (list, tuple):
         return type(value)(_resolve(item, run) for item in value)
-    if type(value) is dict:
-        return {key: _resolve(item, run) for key, item in value.items()}
+    if type(value) in MAPPINGS:
+        return type(value)({key: _resolve(item, run) for key, item in value.items()})
     return value
 
 

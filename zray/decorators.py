@@ -8,6 +8,7 @@ from zray import errors
 from zray.actor import METHOD_OPTIONS, Actor, ActorClass, actor_class
 from zray.options.table import ActorOptions, MethodOptions, TaskOptions
 from zray.remote_function import RemoteFunction
+from zray.serialization.annotations import signature_of
 
 
 def method(*args: Any, **options: Any) -> Any:
@@ -43,7 +44,7 @@ def _is_generator(function: Callable[..., Any]) -> bool:
 
 
 def _check_batched(function: Callable[..., Any]) -> None:
-    parameters = [*inspect.signature(function).parameters.values()]
+    parameters = [*signature_of(function).parameters.values()]
     if _is_generator(function):
         problem = "must return a list, and not yield"
     elif any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):

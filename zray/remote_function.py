@@ -34,6 +34,7 @@ from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
 from zray.serialization import snapshots
 from zray.serialization.annotations import signature_of
+from zray.serialization.containers import MAPPINGS
 from zray.serialization.reducers import dump_by_value
 from zray.session.batches import TaskClass
 
@@ -73,7 +74,7 @@ def _key_of_parts(options: Any) -> Any:
     # A placement group's id is a subclass of bytes.
     if kind in _ATOMS or isinstance(options, bytes):
         return kind, options
-    if kind is dict:
+    if kind in MAPPINGS:
         items: Iterable[Any] = chain.from_iterable(options.items())
     elif kind is list or kind is tuple:
         items = options

@@ -27,6 +27,7 @@ from zray import errors
 from zray.protocol import knobs
 from zray.serialization.aliasing import Layout, layout_of, overlapping
 from zray.serialization.blob import PLAIN
+from zray.serialization.containers import IMMUTABLE
 from zray.serialization.instance_state import EncodedState, Memo
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.sentinels import named_objects
@@ -45,7 +46,7 @@ from .undo_log import UndoLog
 _ID_BYTES = 8
 _KEPT_WARNING = knobs.counts(100)
 """A key warns if more items than this stay in memory between its calls."""
-_FROZEN = (tuple, frozenset, FunctionType, BuiltinFunctionType, MethodType)
+_FROZEN = (*IMMUTABLE, sentinel, FunctionType, BuiltinFunctionType, MethodType)
 _SCALARS = frozenset((str, bytes, tuple))
 _NOT_HELD = Held({}, {})
 (_UNSHARED,) = map(sys.getrefcount, {0: object()}.values())

@@ -28,6 +28,7 @@ from zray.protocol.method_names import (
     options_of,
 )
 from zray.protocol.rows import ActorStart
+from zray.serialization.annotations import signature_of
 from zray.serialization.tensors import with_separate_rows
 
 from ..actor_call import ActorCall
@@ -160,7 +161,7 @@ class KeyMethods(Instance):
             return results if call.returns == BATCHED else results[0]
 
         if method.batch_size:
-            vars(guarded)["__signature__"] = inspect.signature(function)
+            vars(guarded)["__signature__"] = signature_of(function)
         return guarded
 
     def _decide(self, calls: list[ActorCall]) -> list[bool]:

@@ -24,6 +24,7 @@ from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.serialization import arrays
 from zray.serialization.blob import PLAIN
+from zray.serialization.containers import IMMUTABLE
 from zray.serialization.exception_fields import one_line
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.reducers import by_value_pickler, dump_by_value
@@ -304,6 +305,8 @@ class _Loader:
                 old[key] = merge(old[key], new[key])
         elif isinstance(old, list):
             old[: len(new)] = [*map(merge, old, new)]
+        elif type(old) in IMMUTABLE:
+            return self._merge_immutable(old, new)
         elif _is_record(old):
             parts = attributes_of(new)
             set_attributes(old, {k: merge(v, parts.get(k)) for k, v in attributes_of(old).items()})
@@ -319,6 +322,18 @@ class _Loader:
                 file=sys.stderr,
             )
         return merged[id(old)]
+
+    def _merge_immutable(self, old: Any, new: Any) -> Any:
+        """Return a copy of a tuple or a frozendict with merged members. A set has no positions."""
+        if type(old) is frozenset:
+            return old
+        keys = [*old] if type(old) is frozendict else range(len(old))
+        fresh = new if type(new) is frozendict else dict(enumerate(new))
+        members = {key: self._merge(old[key], fresh.get(key)) for key in keys}
+        if any(members[key] is not old[key] for key in keys):
+            self._merged[id(old)] = type(old)(members.values() if type(old) is tuple else members)
+            self._moved[id(old)] = old
+        return self._merged[id(old)]
 
 
 def _is_record(value: Any) -> bool:

@@ -17,12 +17,13 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from zray.client.task_context import Execution
 from zray.host import interpreter
 from zray.interrupts.reentrancy import calls_user_code
+from zray.serialization.containers import MUTABLE
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.start_hook import attributes_of, declared_transient
 
 from .consumers import Work, consumed_by
 from .references import coroutines_of, frames_of, global_objects, package_of, reachable
-from .resources import CONTAINERS, PRIMITIVES, is_resource, members_of
+from .resources import PRIMITIVES, is_resource, members_of
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -113,7 +114,7 @@ def owned_by(value: Any, candidates: Iterable[Work], *, is_shared: bool) -> list
     resources = [member for each in attributes if is_resource(each) for member in members_of(each)]
     held, marks = {*map(id, resources)}, {id(value)}
     if not is_shared:
-        mutable = {*CONTAINERS, *PRIMITIVES} - {tuple}
+        mutable = {*MUTABLE, *PRIMITIVES}
         marks |= held | {id(each) for each in attributes if type(each) in mutable}
         marks -= {id(each) for each in resources if isinstance(each, asyncio.AbstractEventLoop)}
     owned = [

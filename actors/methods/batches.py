@@ -14,6 +14,7 @@ from zray.protocol import knobs
 from zray.protocol.arguments import ArgumentRecord, nested_inputs, stored_inputs, unpack_record
 from zray.protocol.ids import return_number
 from zray.protocol.method_names import MethodField
+from zray.serialization.annotations import signature_of
 
 from ..actor_call import ActorCall
 
@@ -50,7 +51,7 @@ def members_of(call: ActorCall) -> list[ActorCall]:
 
 @lru_cache(maxsize=knobs.memoized(256))
 def _signature_of(function: Callable[..., Any], *, is_bound: bool) -> inspect.Signature:
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     return signature.replace(parameters=[*signature.parameters.values()][is_bound:])
 
 

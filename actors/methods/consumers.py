@@ -17,11 +17,12 @@ from types import AsyncGeneratorType, CodeType, FrameType, FunctionType
 from typing import Any
 
 from zray.host import interpreter
+from zray.serialization.containers import CONTAINERS, values_in
 from zray.serialization.start_hook import attributes_of
 
 from .bytecode import ATTRIBUTE, STORE, current_step, is_live, item_variables, steps_of
 from .references import coroutines_of, frames_of, is_users_module, package_of
-from .resources import CONTAINERS, QUEUES, members_of
+from .resources import QUEUES, members_of
 
 Work = asyncio.Task[Any] | Thread
 _POPS = frozenset(("pop", "popleft", "popitem", "heappop"))
@@ -72,8 +73,7 @@ def consumed_by(work: Work, others: Container[CodeType] = ()) -> dict[Any, set[s
 
 
 def _queues_in(value: Any) -> list[Any]:
-    members = value.values() if type(value) is dict else value
-    first = islice(members, 1) if type(value) in CONTAINERS else [value]
+    first = islice(values_in(value), 1) if type(value) in CONTAINERS else [value]
     if not any(issubclass(type(each), QUEUES) for each in first):
         return []
     return [each for each in members_of(value) if issubclass(type(each), QUEUES)]

@@ -23,6 +23,7 @@ from zray import errors
 from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
+from zray.serialization.containers import CONTAINERS
 from zray.serialization.exception_fields import one_line
 from zray.serialization.start_hook import UNSET, Transient, attributes_of, has_start_hook
 
@@ -42,7 +43,7 @@ from .event_loop import EventLoop
 from .executor import NotQuiescentError
 from .instance import Instance
 from .references import global_objects
-from .resources import CONTAINERS, PRIMITIVES, SavedPrimitive, has_ended, held_by_loop, is_resource
+from .resources import PRIMITIVES, SavedPrimitive, has_ended, held_by_loop, is_resource
 from .saved_state import SavedState, codec_of, save_state
 from .unfinished_work import OPEN_ENDED_S, POLL_S, some_of, unfinished_tasks, warn_of_cancelled
 

@@ -4,7 +4,7 @@ import asyncio
 import gc
 import sys
 import threading
-from collections import OrderedDict, defaultdict, deque
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextvars import Context
 from functools import lru_cache, partial
@@ -14,6 +14,7 @@ from typing import Any
 
 from zray.protocol import knobs
 from zray.serialization.blob import PLAIN
+from zray.serialization.containers import CONTAINERS
 from zray.serialization.module_sources import is_library
 
 _OPAQUE = (
@@ -21,7 +22,6 @@ _OPAQUE = (
     *(asyncio.Future, asyncio.AbstractEventLoop, threading.Thread),
 )
 """The types whose references lead to the whole process."""
-_COLLECTIONS = (dict, list, set, tuple, deque)
 _TRANSPARENT = ("builtins", "collections", "itertools", "asyncio")
 """The packages whose objects give code their members without an attribute name."""
 
@@ -98,9 +98,9 @@ def global_objects(cls: type, roots: Iterable[Any] = (), len_max: float = inf) -
 
 def _globals_in(len_max: float, value: Any) -> Iterable[Any]:
     kind = type(value)
-    if kind in (*_COLLECTIONS, defaultdict, OrderedDict) and len(value) > len_max:
+    if kind in (*CONTAINERS, defaultdict, OrderedDict) and len(value) > len_max:
         return ()
-    if issubclass(kind, _COLLECTIONS):  # Programs keep any task in one, only to keep it alive.
+    if issubclass(kind, CONTAINERS):  # Programs keep any task in one, only to keep it alive.
         members = filter(gc.is_tracked, gc.get_referents(value))
         return [each for each in members if not issubclass(type(each), asyncio.Task)]
     if kind is FunctionType and is_users_module(str(value.__module__)):

@@ -15,11 +15,12 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
+from zray.serialization.containers import CONTAINERS, values_in
+
 _RUNNING = (asyncio.Task, threading.Thread, concurrent.futures.Executor)
 _FUTURES = (asyncio.Future, concurrent.futures.Future)
 _IO_PACKAGES = ("asyncio", "selectors", "socket", "ssl", "uvloop", "zmq")
 _IO_METHODS = ("close", "cancel", "register", "term")
-CONTAINERS = (dict, list, set, tuple)
 
 _LOCKS: dict[type, Any] = {
     type(threading.Lock()): threading.Lock,
@@ -41,7 +42,7 @@ PRIMITIVES = frozenset((*_LOCKS, *_EVENTS, *_SEMAPHORES, *QUEUES))
 def is_resource(value: Any) -> bool:
     """Return whether a value is a resource, or a container of nothing but resources."""
     if type(value) in CONTAINERS:
-        first = [*islice(value.values() if type(value) is dict else value, 1)]
+        first = [*islice(values_in(value), 1)]
         # The first member usually decides, and then a large container is not copied.
         return any(map(_is_single_resource, first)) and all(
             map(_is_single_resource, members_of(value))
@@ -62,7 +63,7 @@ def members_of(value: Any) -> Iterable[Any]:
     """Return a copy of a container's values, or else the value alone."""
     if type(value) not in CONTAINERS:
         return (value,)
-    return [*(value.values() if type(value) is dict else value)]
+    return [*values_in(value)]
 
 
 def held_by_loop(values: Iterable[Any]) -> list[Any]:

@@ -27,6 +27,7 @@ from zray.protocol import knobs, outcome
 from zray.protocol.arguments import StoredValues, unpack_record
 from zray.protocol.ids import ObjectId
 from zray.serialization import blob
+from zray.serialization.containers import CONTAINERS
 from zray.serialization.lazy_imports import LazyImport
 from zray.serialization.named_code import may_name_code, named_in
 from zray.serialization.snapshots import immutable_base
@@ -65,7 +66,7 @@ _HOOKS = ("__init__", "__ray_", "__zray_", "__getstate__", "__setstate__", "__de
 """No expression calls these methods of the actor without naming them."""
 _SCHEMA = ("__pydantic_core_schema__", "__pydantic_decorators__", "__pydantic_fields__")
 """These attributes of a pydantic model hold its validators and default factories."""
-_CONTAINERS = frozenset((list, tuple, dict, set, frozenset, MappingProxyType))
+_CONTAINERS = frozenset((*CONTAINERS, MappingProxyType))
 _SLACK = 100_000
 """One search may visit this many more objects than the state has bytes."""
 _OVERHEAD_RATIO = 2

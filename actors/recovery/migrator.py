@@ -20,7 +20,7 @@ from zray.serialization.module_sources import imported
 from ..keyed.database import slot_of, state_row
 from ..keyed.open_calls import write_open
 from ..keyed.shard import Shard
-from .checksums import ChecksummedValues, checksum_of
+from .checksums import ReplayedValues, checksum_of
 
 if TYPE_CHECKING:
     from ..methods.instance import Instance
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from .replay.replayer import ErrorFactory
 
 
-class OldChecksums(ChecksummedValues):
+class OldChecksums(ReplayedValues):
     """Also accepts the checksums of release 0.2, which covered only the arrays of an object."""
 
     _old_digest = 0

@@ -44,7 +44,7 @@ from . import rng_state
 from .attempts import HANDLES, call_id_of
 from .call_log import InterruptedCall
 from .checkpointer import REPLAY_S_MAX
-from .checksums import ChecksummedValues
+from .checksums import ReplayedValues
 from .code_selection import CodeSelection, load_requested
 from .components import Components
 from .pending_refs import is_always_resent, resumed_rows, with_dependencies
@@ -328,7 +328,7 @@ class Restorer:
             log_prefix.silent(),
             self._shown_as_replay(),
         ):
-            checksums = self._migrator.checksums if self._migrator else ChecksummedValues
+            checksums = self._migrator.checksums if self._migrator else ReplayedValues
             self._replayer.run(self._context, instance, checksums)
             replies = [] if is_resumed else self._replayer.replies
             self._commits.on_replayed(replies)

@@ -10,7 +10,6 @@ are the instances that the actor or a global leads to, and those of the attempt'
 import marshal
 import re
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from datetime import date
 from functools import cached_property, partial
@@ -27,6 +26,7 @@ from xxhash import xxh32_intdigest
 from zray.protocol import knobs
 from zray.serialization.aliasing import layout_of
 from zray.serialization.blob import PLAIN
+from zray.serialization.containers import SEQUENCES, SETS
 from zray.serialization.content_hash import hash_of_atoms
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.start_hook import attributes_of, has_start_hook
@@ -83,7 +83,7 @@ class StepObjects:
         for each in inputs_of(call, is_input=lambda _value: True):
             if not is_value(each):
                 objects.append(each)
-            elif type(each) in (list, tuple, dict):
+            elif type(each) in (list, tuple, dict):  # Stored fingerprints depend on these types.
                 parts = (part for _path, part in _first_parts(each, actor, is_value))
                 objects += (x for x in parts if not (is_value(x) or is_users_class(type(x))))
         is_new = actor is None  # In __init__, only its class shows the actor.
@@ -198,7 +198,7 @@ def _survey(kind: type, actor: Any, lasting: dict[int, Any], places: dict[int, s
     for key, each in own.items():
         for trait in _traits(_first_parts(each, actor), places):
             holders.setdefault(trait, set()).add(key)
-    sets = (each for each in found.values() if issubclass(type(each), (set, frozenset)))
+    sets = (each for each in found.values() if issubclass(type(each), SETS))
     members = [x() if type(x) is weakref.ref else x for x in chain.from_iterable(sets)]
     attributes = (x for each in members for x in namespace_of(each).values())
     unordered = own.keys() & map(id, chain(members, attributes))
@@ -236,17 +236,12 @@ def _first_parts(
     parts = [("", value)]
     for path, each in parts:
         kind = type(each)
-        if (
-            is_atom(kind)
-            or issubclass(kind, (set, frozenset))
-            or each is actor
-            or not is_entered(each)
-        ):
+        if is_atom(kind) or issubclass(kind, SETS) or each is actor or not is_entered(each):
             continue
         members: Iterable[tuple[Any, Any]]
         if issubclass(kind, dict):
             members = dict.items(each)
-        elif issubclass(kind, (list, tuple, deque)):
+        elif issubclass(kind, SEQUENCES):
             members = enumerate(each)
         else:
             members = namespace_of(each).items() or enumerate(data_in(each))
@@ -265,7 +260,7 @@ def _text_of(value: Any) -> Any:
         return value.__name__
     if issubclass(kind, (*NAMES, date, Number, IOBase, socket)) and kind not in (StringIO, BytesIO):
         return re.sub("0x[0-9a-f]+", "", repr(value))
-    if issubclass(kind, (set, frozenset)):
+    if issubclass(kind, SETS):
         return sum(hash_of_atoms(each) or 0 for each in islice(value, _ATOMS))
     if kind is StringIO or kind is BytesIO:
         return None if value.closed else hash_of_atoms(value.getvalue())

@@ -10,7 +10,7 @@ accounts for the rest.
 
 import gc
 import sys
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import is_dataclass
 from functools import cache, cached_property, partial
@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from zray.protocol.packing import packb, unpackb
 from zray.serialization.aliasing import Layout, layout_of, view_of
 from zray.serialization.blob import PLAIN
+from zray.serialization.containers import CONTAINERS, IMMUTABLE, SEQUENCES, SETS
 from zray.serialization.content_hash import ContentHasher
 from zray.serialization.instance_state import EncodedState, StateCodec
 from zray.serialization.start_hook import attributes_of
@@ -43,9 +44,9 @@ from .step_values import (
 _FIELD, _ITEM, _VALUE, _MEMBER, _CELL = range(5)
 """The ways to a part: as an attribute, by index, as the value of a key, as a key or member, or as a
 cell of a stored collection."""
-_CONTAINERS = frozenset((dict, list, tuple, set))
-_FROZEN = (tuple, frozenset, FunctionType, BuiltinFunctionType)
-_SIZED = _CONTAINERS | {deque, defaultdict, OrderedDict}
+_CONTAINERS = frozenset(CONTAINERS)
+_FROZEN = (*IMMUTABLE, FunctionType, BuiltinFunctionType)
+_SIZED = _CONTAINERS | {defaultdict, OrderedDict}
 _MEMOIZED = type(cache(bool))
 _CALLABLES = frozenset((FunctionType, MethodType, partial, _MEMOIZED))
 _BY_NAME = frozenset(("getattr", "vars", "__dict__", "attrgetter"))
@@ -284,21 +285,22 @@ def _contents(value: Any) -> Iterator[tuple[int, Any]]:
     kind: Any = type(value)
     if issubclass(kind, dict):
         yield from ((_VALUE, value), (_MEMBER, value))
-    elif issubclass(kind, (set, frozenset)):
+    elif issubclass(kind, SETS):
         yield _MEMBER, value
-    elif issubclass(kind, (list, tuple, deque)):
+    elif issubclass(kind, SEQUENCES):
         yield _ITEM, value
     elif issubclass(kind, StoredCollection):
         yield _CELL, value._cache
     elif kind is _class("numpy", "ndarray") and value.dtype == object:
         yield _ITEM, [*value.flat]
-    if kind not in _CONTAINERS and (referents := data_in(value)):
+    # Journals have the paths into a frozendict by position, as those into an extension type.
+    if (kind is frozendict or kind not in _CONTAINERS) and (referents := data_in(value)):
         if kind.__dictoffset__ and namespace_of(value):
             fields = attributes_of(value) | {"__dict__": vars(value)}
         else:
             fields = attributes_of(value) if hasattr(kind, "__slots__") else {}
         yield _FIELD, fields
-        if not issubclass(kind, (*_CONTAINERS, frozenset, deque)):
+        if not issubclass(kind, (dict, *SEQUENCES, *SETS)):
             # An extension type, such as a pandas block, has members without names.
             # Python creates an empty __dict__ on demand, so that must shift no position.
             known = {*map(id, fields.values()), id(kind.__dictoffset__ and vars(value))}

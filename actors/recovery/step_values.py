@@ -4,7 +4,6 @@ import gc
 import pickle
 import random
 import sys
-from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import is_dataclass
 from datetime import date, time, timedelta, tzinfo
@@ -36,6 +35,7 @@ from zray.protocol import knobs
 from zray.remote_function import RemoteFunction
 from zray.serialization import stored_code
 from zray.serialization.blob import PLAIN
+from zray.serialization.containers import CONTAINERS, MAPPINGS, SETS, values_in
 from zray.serialization.content_hash import hash_of_atoms
 from zray.serialization.instance_state import StateCodec
 from zray.serialization.lazy_imports import resolve_imports
@@ -124,7 +124,9 @@ is_atom: Callable[[Any], bool] = lru_cache(maxsize=knobs.memoized(256))(_is_atom
 
 def key_of(value: Any) -> int:
     """Return a hash of the first texts and integers of a record, which tell it from the others."""
-    members = () if type(value) is set else islice(members_of(value, True), _KEY_MEMBERS)
+    # A set has no order, and the stored keys of frozendicts cover no entries.
+    members_or_fields = _fields_of if isinstance(value, (*SETS, frozendict)) else members_of
+    members = islice(members_or_fields(value, True), _KEY_MEMBERS)
     keys = (
         each if type(each) in PLAIN else str(each)
         for each in members
@@ -288,10 +290,13 @@ def names_in(call: Any, cls: type, modules: dict[int, Any] | None = None) -> set
 
 
 def members_of(value: Any, with_objects: bool) -> Collection[Any]:
-    if isinstance(value, dict):
-        return dict.values(value)
-    if type(value) in (list, set, deque) or isinstance(value, tuple):
-        return cast("Collection[Any]", value)
+    """Return the values of a container, or the fields of a record."""
+    if type(value) in CONTAINERS or isinstance(value, (*MAPPINGS, tuple)):
+        return values_in(value)
+    return _fields_of(value, with_objects)
+
+
+def _fields_of(value: Any, with_objects: bool) -> Collection[Any]:
     kind: Any = type(value)
     if issubclass(kind, StoredCollection):
         return () if value._rows else cast("Collection[Any]", value._cache.values())

@@ -1,12 +1,13 @@
 """Undoes the changes that a task makes to its process, so that the next task does not see them.
 
 This covers the working directory, the umask, resource limits, alarms, signal masks and handlers,
-the socket timeout and the standard streams. The functions that change them are wrapped to record an
-undo action first, so a task that changes nothing costs nothing. Changes made by importing a task's
-code, or by an actor, are kept.
+the socket timeout, the standard streams and the fork server of multiprocessing. The functions that
+change them are wrapped to record an undo action first, so a task that changes nothing costs
+nothing. Changes made by importing a task's code, or by an actor, are kept.
 """
 
 import contextlib
+import copy
 import fcntl
 import functools
 import os
@@ -14,10 +15,12 @@ import resource
 import signal
 import socket
 import sys
+import threading
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TextIO
 
+from zray.host import interpreter
 from zray.host.stdlib_patches import patch
 
 Undo = Callable[[], object]
@@ -52,7 +55,7 @@ class ProcessState:
             (os, "chdir", self._save_directory),
             (os, "fchdir", self._save_directory),
             (os, "umask", self._save_umask),
-            (os, "close", lambda descriptor: self._save_descriptors(descriptor, descriptor + 1)),
+            (os, "close", self._before_close),
             (os, "closerange", self._save_descriptors),
             (os, "dup2", lambda _from, to, *_inherited: self._save_descriptors(to, to + 1)),
             (signal, "pthread_sigmask", self._save_signal_mask),
@@ -124,6 +127,13 @@ class ProcessState:
         _umask(mask)
         self._record("the umask", functools.partial(_umask, mask))
 
+    def _before_close(self, descriptor: int) -> None:
+        self._save_descriptors(descriptor, descriptor + 1)
+        # multiprocessing closes a pipe whenever it starts its fork server or a child of that.
+        server = getattr(sys.modules.get("multiprocessing.forkserver"), "_forkserver", None)
+        if server is not None and interpreter.is_known and server._forkserver_authkey:
+            self._record("the fork server", functools.partial(_retire_fork_server, server))
+
     def _save_descriptors(self, low: int, high: int) -> None:
         for descriptor in range(max(low, 0), min(high, 3)):
             if f"descriptor {descriptor}" not in self.changed:
@@ -160,6 +170,23 @@ def standard_stream(descriptor: int) -> TextIO:
     return os.fdopen(
         descriptor, "w", buffering=1, encoding="utf-8", errors="backslashreplace", closefd=False
     )
+
+
+def _retire_fork_server(server: Any) -> None:
+    """Make multiprocessing start a new fork server, whose children get the next task's settings.
+
+    The old server exits after its last child, so a pool that a task has kept goes on working.
+    """
+    with server._lock:
+        retired = copy.copy(server)
+        server._forkserver_pid = server._forkserver_alive_fd = None
+        server._forkserver_address = server._forkserver_authkey = None
+
+    def stop() -> None:
+        with contextlib.suppress(ChildProcessError):  # A task's os.wait() has reaped the server.
+            retired._stop_unlocked()
+
+    threading.Thread(target=stop, name="zray-fork-server", daemon=True).start()
 
 
 def _restore_descriptor(saved: int, descriptor: int) -> None:

@@ -13,7 +13,6 @@ import contextlib
 import gc
 import logging
 import threading
-from collections import deque
 from collections.abc import Iterable
 from functools import partial
 from queue import Queue, SimpleQueue
@@ -24,13 +23,14 @@ from zray.errors import ZrayError
 from zray.protocol import messages
 from zray.protocol.code_ids import CODE_ID_BYTES, ids_in_pickle, ids_in_text
 from zray.serialization import class_cache, stored_code
+from zray.serialization.containers import CONTAINERS
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
 
 _log = logging.getLogger("zray")
 
-_CONTAINERS = (dict, list, tuple, set, frozenset, deque, partial, MethodType, Queue, SimpleQueue)
+_CONTAINERS = (*CONTAINERS, partial, MethodType, Queue, SimpleQueue)
 
 
 def install(runtime: CoreWorker) -> None:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, cast
 
 from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
+from zray.serialization.containers import CONTAINERS, MAPPINGS, members_in
 from zray.serialization.content_hash import ContentHasher
 
 SINCE = 7
@@ -21,7 +22,6 @@ _MEMBERS_MAX = knobs.tunes(10_000)
 _ENTRIES_MAX = knobs.tunes(100)
 """A larger dict is compared as a whole."""
 _ATOMS = frozenset((type(None), bool, int, float, complex, str, bytes))
-_CONTAINERS = frozenset((list, tuple, set, frozenset, dict))
 
 
 class _Argument(NamedTuple):
@@ -46,7 +46,7 @@ def summarize(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, An
 
 def _parts_of(name: str, value: Any) -> dict[str, Any]:
     """Split a dict of settings, so that one entry that is not plain hides no other."""
-    if type(value) is not dict or len(value) > _ENTRIES_MAX:
+    if type(value) not in MAPPINGS or len(value) > _ENTRIES_MAX:
         return {name: value}
     if not all(type(key) is str and key.isidentifier() for key in value):
         return {name: value}
@@ -66,8 +66,8 @@ def _is_plain(value: Any) -> bool:
     members = [value]
     for each in members:
         kind = type(each)
-        if kind in _CONTAINERS and len(members) + len(each) <= _MEMBERS_MAX:
-            members += (*each, *each.values()) if kind is dict else each
+        if kind in CONTAINERS and len(members) + len(each) <= _MEMBERS_MAX:
+            members += members_in(each)
         elif kind not in _ATOMS:
             return False
     return True
@@ -85,7 +85,9 @@ def differences(stored: bytes, given: bytes) -> list[str]:
         if value is None:
             continue
         if name not in old:
-            if not (is_default or value in renamed):
+            # Release 0.6 has neither split nor compared a frozendict.
+            whole = old.get(name.partition("[")[0])
+            if not (is_default or value in renamed or (whole and whole.value is None)):
                 found.append(text)
         elif (before := old[name].value) not in (None, value):
             found.append(f"{text} (it was {before})" if isinstance(before, str) else text)

@@ -37,6 +37,20 @@ _READ_BYTES = knobs.tunes(65536)
 """The size of one read of a node's first report."""
 _LOG_TAIL_LEN_MAX = knobs.counts(2000)
 """The end of a node's log that an error quotes."""
+_X_VARIABLES = {
+    "context_aware_warnings": "PYTHON_CONTEXT_AWARE_WARNINGS",
+    "cpu_count": "PYTHON_CPU_COUNT",
+    "dev": "PYTHONDEVMODE",
+    "faulthandler": "PYTHONFAULTHANDLER",
+    "int_max_str_digits": "PYTHONINTMAXSTRDIGITS",
+    "lazy_imports": "PYTHON_LAZY_IMPORTS",
+    "no_debug_ranges": "PYTHONNODEBUGRANGES",
+    "pycache_prefix": "PYTHONPYCACHEPREFIX",
+    "thread_inherit_context": "PYTHON_THREAD_INHERIT_CONTEXT",
+    "utf8": "PYTHONUTF8",
+    "warn_default_encoding": "PYTHONWARNDEFAULTENCODING",
+}
+"""The variable of each -X option that a node inherits. The options of profilers are left out."""
 
 
 def new_directory(base: str | None = None) -> str:
@@ -87,6 +101,23 @@ def package_environment() -> dict[str, str]:
     if root not in (*path.split(os.pathsep), *_site_directories()):
         environment["PYTHONPATH"] = root + (os.pathsep + path if path else "")
     return environment
+
+
+def _interpreter_variables() -> dict[str, str]:
+    """Return the variables that give a node and its workers this interpreter's options."""
+    options = sys._xoptions
+    variables = {
+        variable: "1" if options[option] is True else str(options[option])
+        for option, variable in _X_VARIABLES.items()
+        if option in options
+    }
+    if sys.flags.optimize:
+        variables["PYTHONOPTIMIZE"] = str(sys.flags.optimize)
+    if sys.flags.dont_write_bytecode:
+        variables["PYTHONDONTWRITEBYTECODE"] = "1"
+    if sys.warnoptions:
+        variables["PYTHONWARNINGS"] = ",".join(sys.warnoptions)
+    return variables
 
 
 def _site_directories() -> list[str]:
@@ -195,7 +226,7 @@ def _spawn(
             stderr=log,
             pass_fds=(ready,),
             start_new_session=True,
-            env=package_environment(),
+            env=package_environment() | _interpreter_variables(),
             cwd=None if settings.get("embedded") else "/",
         )
 

@@ -9,7 +9,9 @@ Values:
     tensors.py            PyTorch tensors
     device_memory.py      copies the bytes of tensors to and from a GPU
     enum_members.py       enum members, by name
-    definitions.py        type variables, cached properties and weak dictionaries
+    definitions.py        new types, weak dictionaries and parsed URLs
+    builtin_sentinels.py  keeps the identity of each built-in sentinel
+    containers.py         the table of container types, for all walkers of values
     safe_codec.py         a codec without pickle, for clients that may not send code
     plain_values.py       results for a gateway, without the application's classes
     content_hash.py       hashes a value's content, alike in every process
@@ -31,7 +33,10 @@ Code that is pickled by value:
     sys_path.py           sends entries that were added to sys.path
     main_module.py        lets plain pickle find by-value code in a worker
     child_processes.py    sends by-value code to the multiprocessing children of a worker
-    annotations.py        reads annotations on all Python versions
+    annotations.py        reads annotations that Python may be unable to evaluate
+    annotation_filter.py  removes the parts of annotations that cannot be pickled
+    type_statements.py    type aliases and type parameters, with their lazy parts
+    library_classes.py    the classes of pydantic and msgspec
     lazy_imports.py       resolves the lazy imports that code uses
     stored_code.py        the code that values name by digest, for journals
 

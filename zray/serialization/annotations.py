@@ -1,49 +1,58 @@
-"""Reads annotations and signatures in the same way on all Python versions.
+"""Reads annotations and signatures, whether or not Python can evaluate them.
 
-From Python 3.14 on, annotations are evaluated at first access (PEP 649). They may then use names
-that only a type checker imports, and reading `__annotations__` raises NameError.
+Python evaluates annotations at their first access (PEP 649). An annotation may therefore use a name
+that only a type checker imports, and reading `__annotations__` then raises NameError.
 """
 
-import sys
-from functools import partial
+import logging
+import typing
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from inspect import Signature
 
+Annotations = dict[str, Any]
 
-def annotations_of(owner: Any) -> dict[str, Any]:
-    """Return the annotations of a function or class; as strings if they cannot be evaluated."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
 
-        try:
-            return owner.__annotations__
-        except Exception:  # An annotation is an arbitrary expression.
-            return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
-    annotations: dict[str, Any] = owner.__annotations__
+def annotations_of(owner: Any) -> Annotations:
+    """Return the annotations of a function or class. One that cannot be evaluated is its text."""
+    try:
+        annotations: Annotations = owner.__annotations__
+    except Exception:  # An annotation is an arbitrary expression.
+        return annotations_from(owner.__annotate__, owner)
     return annotations
 
 
-def reduce_forward_ref(value: Any) -> Any:
-    """Reduce a ForwardRef to its text, or return None for any other value.
+def annotations_from(annotate: Any, owner: Any = None) -> Annotations:
+    """Call an `__annotate__` function. An annotation that cannot be evaluated is its text."""
+    from annotationlib import Format, call_annotate_function
 
-    From Python 3.14 on, a field of a dataclass may have one that holds the scopes around it.
-    """
-    kind: Any = type(value)
-    if (kind.__module__, kind.__name__) != ("annotationlib", "ForwardRef"):
-        return None
-    return partial(kind, module=value.__forward_module__), (value.__forward_arg__,)
+    def read(form: Format) -> Annotations | None:
+        try:
+            return call_annotate_function(annotate, form, owner=owner)
+        except Exception:
+            logging.getLogger("zray").debug("zray: an annotation has raised", exc_info=True)
+            return None
+
+    if (complete := read(Format.VALUE)) is not None:
+        return complete
+    texts, values = read(Format.STRING) or {}, read(Format.FORWARDREF) or {}
+    return texts | {name: each for name, each in values.items() if not _has_forward_ref(each)}
+
+
+def _has_forward_ref(annotation: Any) -> bool:
+    from annotationlib import ForwardRef
+
+    parts = annotation if type(annotation) in (list, tuple) else typing.get_args(annotation)
+    return type(annotation) is ForwardRef or any(map(_has_forward_ref, parts))
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> Signature:
     """Return inspect.signature(function) without evaluating its annotations."""
     import inspect
+    from annotationlib import Format
 
-    options: dict[str, Any] = {"follow_wrapped": follow_wrapped}
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        options["annotation_format"] = annotationlib.Format.STRING
-    return inspect.signature(function, **options)
+    return inspect.signature(
+        function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING
+    )

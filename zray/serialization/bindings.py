@@ -471,7 +471,7 @@ def may_update(
     """Return whether the pickle with this id may replace the attributes of a complete class."""
     if load.kind:
         return False
-    if cls not in rebound or class_id in (None, _cloudpickle()._get_or_create_tracker_id(cls)):
+    if cls not in rebound or class_id in (None, tracker_id(cls)):
         return True
     if is_from_actor:
         return False
@@ -499,11 +499,11 @@ def _compared_with(_class_id: str) -> WeakSet[type]:
 @cache
 def _bind_unlabelled_classes() -> None:
     """Bind the classes in the stored pickles of earlier releases, which call only cloudpickle."""
-    track = _cloudpickle()._lookup_class_or_track
+    original = _cloudpickle()._lookup_class_or_track
 
     def bind(class_id: str, skeleton: Any) -> Any:
         if not isinstance(skeleton, type):  # cloudpickle tracks a TypeVar in the same table.
-            return track(class_id, skeleton)
+            return original(class_id, skeleton)
         is_known = class_id in _cloudpickle()._DYNAMIC_CLASS_TRACKER_BY_ID
         if active is not None and load.kind == STORED and not (load.is_labelled or is_known):
             own = active.find(short_name(skeleton))
@@ -513,9 +513,20 @@ def _bind_unlabelled_classes() -> None:
                     raise conflict
                 rebound.add(own)
                 return own
-        return track(class_id, skeleton)
+        return original(class_id, skeleton)
 
     patch("cloudpickle.cloudpickle._lookup_class_or_track", bind)
+
+
+def tracker_id(definition: Any) -> str:
+    """Return the random id by which cloudpickle knows a class or type parameter in any process."""
+    class_id: str = _cloudpickle()._get_or_create_tracker_id(definition)
+    return class_id
+
+
+def track(class_id: str | None, definition: Any) -> Any:
+    """Return this process's definition with a tracker_id(), or else give this one that id."""
+    return _cloudpickle()._lookup_class_or_track(class_id, definition)
 
 
 @cache

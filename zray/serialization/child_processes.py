@@ -17,7 +17,7 @@ from typing import Any
 
 from zray.host.stdlib_patches import patch
 
-from . import main_module
+from . import builtin_sentinels, main_module
 from .reducers import by_value_pickler, dump_by_value
 
 _LAUNCHERS = ("multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver")
@@ -33,6 +33,8 @@ def install() -> None:
 
 
 def _reduce(_pickler: Any, value: Any) -> Any:
+    if type(value) is sentinel:
+        return builtin_sentinels.reduce(value) or NotImplemented
     if (
         not isinstance(value, (type, FunctionType))
         or value.__module__ != "__main__"

@@ -17,7 +17,10 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from . import bindings, main_module
+from msgspec import Struct
+
+from . import bindings, library_classes, main_module
+from .annotation_filter import AnnotationFilter
 from .annotations import annotations_of
 
 REDUCTION_LEN = 6
@@ -59,21 +62,31 @@ def has_only(cls: type[Any], attributes: Iterable[str]) -> bool:
     return not history.is_local and history.skeleton.union(attributes) >= vars(cls).keys()
 
 
-def amend_reduction(cls: type[Any], reduced: Any, *, persistent: bool) -> Any:
+def amend_reduction(
+    cls: type[Any], reduced: Any, annotations: AnnotationFilter, *, persistent: bool
+) -> Any:
     """Make cloudpickle's reduction of a class use set_class_state()."""
     if type(reduced) is not tuple or len(reduced) < REDUCTION_LEN:
         return reduced  # The class is pickled by reference.
     make, arguments, (attributes, slots), items, pairs, setter = reduced
-    if arguments[0] is type(cls) and "__slots__" in vars(cls):
+    if issubclass(cls, Struct):
+        arguments = library_classes.struct_factory(cls), *arguments[1:]
+        attributes.pop("__msgspec_cache__", None)
+    elif arguments[0] is type(cls) and "__slots__" in vars(cls):
         # cloudpickle's skeleton has no slots. Its instances would come back with a __dict__, which
         # the original class cannot hold.
         _metaclass, _name, bases, namespace, *_ = arguments
         if NamedTuple not in bases:
             namespace["__slots__"] = vars(cls)["__slots__"]
     if vars(cls).get("__annotate_func__") is not None:
-        # cloudpickle drops the deferred annotations of Python 3.14.
+        # cloudpickle drops the deferred annotations.
         attributes["__annotations_cache__"] = annotations_of(cls)
-        attributes.pop("__classdictcell__", None)  # Only the deferred annotations use it.
+    attributes.pop("__classdictcell__", None)  # Only the deferred annotations use it.
+    for name in ("__annotations__", "__annotations_cache__"):
+        if type(attributes.get(name)) is dict:
+            attributes[name] = annotations.filter_all(attributes[name])
+    if "__extra_items__" in attributes:  # A TypedDict has this annotation.
+        attributes["__extra_items__"] = annotations.filter(attributes["__extra_items__"])
     attributes.pop("__slotnames__", None)  # This cache of pickle's would change the digest.
     history = _histories.setdefault(cls, _History(is_local=True))
     deleted = sorted(history.declared - attributes.keys())

@@ -41,12 +41,12 @@ def reduce_function(function: FunctionType, namespace: dict[str, Any]) -> tuple[
     """
     runtime = sources.current_runtime()
     names = global_names(function.__code__)
-    if runtime is None or names is None:
+    if runtime is None or names is None or function.__code__.co_name == "__annotate__":
         raise NotCacheableError
     source = function.__globals__
     variables = {name: source[name] for name in names if name in source}
-    if LazyImport and LazyImport in map(type, variables.values()):
-        raise NotCacheableError  # The by-value pickler resolves it.
+    if LazyImport in map(type, variables.values()) or function.__type_params__:
+        raise NotCacheableError  # The by-value pickler resolves imports and sends type parameters.
     try:
         cells = [cell.cell_contents for cell in function.__closure__ or ()]
     except ValueError:

@@ -28,6 +28,7 @@ from xxhash import xxh3_64, xxh3_64_intdigest, xxh3_128_digest
 from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol import knobs
 
+from .containers import SETS
 from .contents import ATOMS, Form, form_of, is_client, pickled_content
 from .reducers import reducers_of_refs
 
@@ -44,7 +45,8 @@ _SMALL, _FEW, _LONG_COLUMN, _LONG_TEXT, _SLACK = 128, 16, 256, 1024, 1 << 16
 _LONG_SET = 4096
 _SORT_DEPTHS = (2, 4, 8, 32)
 _CONTAINERS = frozenset((list, tuple, dict))
-_SETS = frozenset((set, frozenset))
+"""The types to which contents.py reduces every other container and object."""
+_SETS = frozenset(SETS)
 _BUILTINS = ATOMS | _CONTAINERS | _SETS
 _STR, _INT = {str}, {int}
 _MARSHAL = 2

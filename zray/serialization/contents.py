@@ -24,6 +24,7 @@ from zray.errors import ZrayError
 from zray.protocol import knobs
 
 from . import blob, reducers, tensors
+from .containers import SETS
 from .device_memory import bytes_at
 from .lazy_imports import resolve_globals
 from .module_sources import is_users_class
@@ -336,7 +337,7 @@ _STANDARD_FORMS: tuple[tuple[Any, Form], ...] = (
     (slice, attrgetter("start", "stop", "step")),
     (ModuleType, attrgetter("__name__")),
     (pickle.PickleBuffer, lambda buffer: xxh3_64_intdigest(buffer.raw())),
-    ((set, frozenset), lambda members: ({*members}, getattr(members, "__dict__", None))),
+    (SETS, lambda members: ({*members}, getattr(members, "__dict__", None))),
     (ZrayError, lambda error: getattr(error, "cause", None)),  # The rest names processes.
     (TextIOWrapper, lambda _file: None),  # cloudpickle would read the file.
 )

@@ -1,13 +1,13 @@
-"""Reducers for type variables, type aliases, cached properties and weak dictionaries.
+"""Reducers for new types, weak dictionaries and parsed URLs.
 
 cloudpickle rejects these or pickles them by name, and a worker cannot look up a name in the
-program's __main__. functools.singledispatch needs the weak dictionaries. A type variable or alias
-of an importable module is still pickled by name.
+program's __main__. functools.singledispatch needs the weak dictionaries.
 
 A few objects of libraries are the reverse case: pickle copies them, but each process has its own.
 """
 
 import builtins
+import copyreg
 import dis
 import logging
 import os
@@ -21,6 +21,7 @@ from typing import Any
 
 from zray.host import interpreter
 
+from . import builtin_sentinels
 from .lazy_imports import LazyImport, reduce_lazy_import
 
 
@@ -33,10 +34,8 @@ def reduce_singleton(value: Any) -> Any:
     if (kind := type(value)) is MethodType or kind is BuiltinFunctionType:
         name, modules = getattr(value, "__name__", ""), ["random", "numpy.random"]
         modules += ["os"] * (name == "urandom")  # A journal records only os.urandom, not posix's.
-    elif kind.__module__ == "dataclasses":
-        name, modules = "MISSING", ["dataclasses"]
     else:
-        return None
+        return builtin_sentinels.reduce(value) if kind is sentinel else None
     for module in modules:
         if getattr(sys.modules.get(module), name, None) is value:
             from pkgutil import resolve_name
@@ -71,10 +70,21 @@ def _warn_of_environ(name: str) -> None:
     )
 
 
+def reduce_url(value: Any) -> Any:
+    """Reduce a result of urllib.parse that has only its fields, or return None for another value.
+
+    The __getstate__ of such a result raises TypeError in Python 3.15.1.
+    """
+    if not issubclass(kind := type(value), tuple):
+        return None
+    is_url = getattr(kind.__getstate__, "__module__", None) == "urllib.parse"
+    if is_url and object.__getstate__(value) is None and kind.__reduce__ is object.__reduce__:
+        return vars(copyreg)["__newobj__"], (kind, *value)
+    return None
+
+
 def _reduce_property(descriptor: cached_property[Any]) -> Any:
-    """Reduce a cached property without the lock that it has before Python 3.12."""
-    state = {name: value for name, value in vars(descriptor).items() if name != "lock"}
-    return cached_property, (descriptor.func,), state
+    return cached_property, (descriptor.func,), {**vars(descriptor)}
 
 
 def _reduce_weak_table(table: Any) -> Any:
@@ -90,14 +100,18 @@ def _by_value_in_main(*arguments: str, **named: str) -> Callable[[Any], Any]:
             return value.__reduce__()
         values = tuple(getattr(value, name) for name in arguments)
         options = {option: getattr(value, name) for option, name in named.items()}
-        return _made_in_main, (type(value), values, options)
+        return reduce_to_call(type(value), values, options)
 
     return reduce
 
 
+def reduce_to_call(kind: Any, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
+    """Return the reduction that instantiates a class as if __main__ had called it."""
+    return _made_in_main, (kind, arguments, named)
+
+
 def _made_in_main(kind: Any, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
     """Instantiate, as if from __main__, a class that records its caller's module."""
-    # On Python 3.12, the constructor imports typing through its caller's builtins.
     namespace = {"__name__": "__main__", "__builtins__": builtins}
     return FunctionType(_call.__code__, namespace)(kind, arguments, named)
 
@@ -111,6 +125,7 @@ REDUCERS: dict[type[Any], Callable[[Any], Any]] = {
     weakref.WeakKeyDictionary: _reduce_weak_table,
     weakref.WeakValueDictionary: _reduce_weak_table,
     typing.NewType: _by_value_in_main("__name__", "__supertype__"),
+    # The picklers use type_statements.py for these three. Stored hashes depend on these forms.
     typing.ParamSpec: _by_value_in_main(
         "__name__",
         bound="__bound__",
@@ -118,8 +133,7 @@ REDUCERS: dict[type[Any], Callable[[Any], Any]] = {
         contravariant="__contravariant__",
     ),
     typing.TypeVarTuple: _by_value_in_main("__name__"),
+    typing.TypeAliasType: _by_value_in_main("__name__", "__value__", type_params="__type_params__"),
 }
-if alias := getattr(typing, "TypeAliasType", None):  # From Python 3.12 on.
-    REDUCERS[alias] = _by_value_in_main("__name__", "__value__", type_params="__type_params__")
-if LazyImport is not None and interpreter.is_known:
+if interpreter.is_known:
     REDUCERS[LazyImport] = reduce_lazy_import

@@ -10,7 +10,7 @@ errors.py depends on this module, so it must not import anything from zray.
 import functools
 import os
 from types import CodeType, MemberDescriptorType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.protocol import knobs
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     import traceback
     from collections.abc import Callable
 
-C = TypeVar("C", bound=type)
 
 _HEAP_TYPE = 1 << 9
 """The flag of a class created at run time, whose __new__ may be user code."""
@@ -142,7 +141,7 @@ def get_ray_field(error: BaseException, name: str) -> Any:
     return vars(error)[field_name]
 
 
-def ray_arguments(*names: str) -> Callable[[C], C]:
+def ray_arguments[C: type](*names: str) -> Callable[[C], C]:
     """Return a decorator that lets an error class take the arguments of Ray's constructor too.
 
     zray's constructors take one positional argument, so a second one or a keyword of Ray's selects

@@ -18,7 +18,7 @@ from zray.errors import SerializationError
 from zray.protocol import knobs
 from zray.serialization.exception_fields import Fields, blank, fields_of, fill, link, new_arguments
 
-from . import class_cache, contained_refs
+from . import class_cache, contained_refs, type_statements
 from .reducers import by_value_pickler, custom_reducers
 from .snapshots import NotCacheableError, is_by_reference
 
@@ -78,6 +78,10 @@ def _dump_simple(error: BaseException) -> bytes | None:
     return None if refs else file.getvalue()
 
 
+_OF_MODULES = frozenset((sentinel, *type_statements.KINDS))
+"""The types whose instances pickle looks up by name, which may fail in the receiver."""
+
+
 class _FieldPickler(pickle.Pickler):
     """Pickles in C, with class definitions inline. Raises if a value needs a _Planner."""
 
@@ -92,7 +96,7 @@ class _FieldPickler(pickle.Pickler):
                 return NotImplemented
             if isinstance(value, type):
                 return self.definitions.reduce(value, inline=True)
-        elif isinstance(value, BaseException) or cls in custom_reducers:
+        elif isinstance(value, BaseException) or cls in custom_reducers or cls in _OF_MODULES:
             raise NotCacheableError
         elif getattr(value, "__module__", None) != "__main__" or not _has_custom_pickling(cls):
             return NotImplemented  # A custom reduction could be a name in __main__.

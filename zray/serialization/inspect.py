@@ -5,7 +5,6 @@ The search pickles every member again, so zray runs it only after a failure.
 
 import inspect
 import sys
-from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -17,6 +16,7 @@ from zray.errors import OutOfMemoryError, SerializationError, ZrayError
 from zray.protocol import knobs
 
 from . import contained_refs
+from .containers import CONTAINERS, MAPPINGS
 from .reducers import dump_by_value
 
 _MEMBERS_MAX = knobs.counts(1_000_000)
@@ -145,11 +145,11 @@ def _failure_reason(obj: Any) -> str | None:
 
 def members(obj: Any) -> Iterator[tuple[str, Any]]:
     """Yield (path suffix, member) for each member that pickling `obj` would visit."""
-    if isinstance(obj, dict):
+    if isinstance(obj, MAPPINGS):
         for key, value in obj.items():
             yield f"[{key!r}]", value
             yield f" key {key!r}", key
-    elif isinstance(obj, (list, tuple, set, frozenset, deque)):
+    elif isinstance(obj, CONTAINERS):
         for index, value in enumerate(obj):
             yield f"[{index}]", value
     elif isinstance(obj, partial):

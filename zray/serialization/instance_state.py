@@ -41,8 +41,15 @@ from . import (
     sentinels,
     stored_names,
 )
+from .annotation_filter import AnnotationFilter
 from .definitions import reduce_singleton
-from .reducers import by_value_pickler, custom_reducers, dump_by_value, install_tensor_reducer
+from .reducers import (
+    by_value_pickler,
+    custom_reducers,
+    dump_by_value,
+    install_tensor_reducer,
+    new_trial,
+)
 from .snapshots import is_by_reference
 from .start_hook import START_HOOK, UNSET, Transient
 
@@ -407,6 +414,7 @@ def _pickler() -> Any:
             self.torch: Any = sys.modules.get("torch")  # Another thread may be importing it.
             self.tensor_type: Any = getattr(self.torch, "Tensor", ())
             self.kinds: set[type] = set()
+            self.annotations = AnnotationFilter(partial(new_trial, codec.names))
             self.unsearched = [codec.cls]
             """The classes so far whose sentinels are not in `sentinels` yet."""
 

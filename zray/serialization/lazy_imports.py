@@ -1,8 +1,8 @@
 """Resolves the lazy imports (PEP 810) of code that zray pickles, hashes or searches.
 
-From Python 3.15 on, a global may be a placeholder until code first uses it. zray resolves those
-that a function uses, so pickles and checksums do not depend on what the program has run so far. An
-import that fails stays lazy, and the receiver tries it again if the function ever uses it.
+A global may be a placeholder until code first uses it. zray resolves those that a function uses, so
+pickles and checksums do not depend on what the program has run so far. An import that fails stays
+lazy, and the receiver tries it again if the function ever uses it.
 """
 
 import contextlib
@@ -15,13 +15,13 @@ from functools import reduce
 from importlib import import_module
 from typing import Any
 
-LazyImport: Any = getattr(types, "LazyImportType", None)
-"""The type of the placeholders, or None before Python 3.15."""
+LazyImport: Any = types.LazyImportType
+"""The type of the placeholders."""
 
 
 def declared_modules() -> list[str]:
     """Return the dotted names that lazy imports have declared, and that nothing has loaded yet."""
-    return sorted({*getattr(sys, "lazy_modules", ())}.difference(sys.modules))
+    return sorted({*sys.lazy_modules}.difference(sys.modules))
 
 
 @contextlib.contextmanager
@@ -35,7 +35,7 @@ def _deferring_failure(name: str) -> Generator[None]:
 
 def resolve_globals(namespace: dict[str, Any], names: Iterable[str]) -> None:
     """Resolve the lazy imports that have these names, as their first use would."""
-    for name in names if LazyImport else ():
+    for name in names:
         value: Any = namespace.get(name)
         if type(value) is LazyImport:
             with _deferring_failure(name):
@@ -44,8 +44,6 @@ def resolve_globals(namespace: dict[str, Any], names: Iterable[str]) -> None:
 
 def resolve_imports(function: types.FunctionType) -> None:
     """Resolve the lazy imports that a function uses."""
-    if LazyImport is None:
-        return
     cloudpickle: Any = import_module("cloudpickle.cloudpickle")
     code, namespace = function.__code__, function.__globals__
     resolve_globals(namespace, names := cloudpickle._extract_code_globals(code))

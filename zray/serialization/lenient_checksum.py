@@ -10,6 +10,7 @@ import logging
 import marshal
 import sys
 from collections import deque
+from collections.abc import Callable
 from enum import Enum
 from functools import cache, lru_cache
 from types import SimpleNamespace
@@ -18,6 +19,8 @@ from zlib import crc32
 
 from zray.protocol import knobs
 from zray.serialization.module_sources import is_users_class
+
+from .containers import CONTAINERS, SETS, members_in
 
 ATOMS = frozenset((int, float, bool, type(None)))
 """The types whose checksum is that of their pickle, which is identical for equal values."""
@@ -31,12 +34,20 @@ deeper parts goes unnoticed. This value is part of the stored format."""
 
 
 class LenientChecksum:
-    """A running CRC-32 of values."""
+    """A running CRC-32 of values.
+
+    Args:
+        covers_frozendict: returns whether the members of a frozendict count. By default they do
+            not, as in release 0.6.
+    """
 
     _hidden_prefixes: tuple[str, ...] = ("_",)
 
-    def __init__(self, initial: int, *, has_objects: bool) -> None:
+    def __init__(
+        self, initial: int, *, has_objects: bool, covers_frozendict: Callable[[], bool] = bool
+    ) -> None:
         self.value, self._has_objects = initial, has_objects
+        self._covers_frozendict = covers_frozendict
         self._numpy: Any = sys.modules.get("numpy")
         self._torch: Any = sys.modules.get("torch")
         self._records: dict[int, tuple[object, int]] = {}
@@ -68,17 +79,21 @@ class LenientChecksum:
             self._add_record(value, depth + 1)
         elif id(value) not in self._entered:
             self._entered.add(id(value))
-            if issubclass(kind, (list, tuple, dict, set, frozenset)) or (
-                kind is deque and self._has_objects
-            ):
+            if issubclass(kind, CONTAINERS) and self._is_covered(kind):
                 self._add_container(value, depth + 1, has_data=has_data)
                 self._entered.discard(id(value))
             elif not kind.__module__.startswith(("zray.", "builtins")):
                 self._add_object(value, depth + 1)
 
+    def _is_covered(self, kind: type) -> bool:
+        """Return whether this version of the checksum covers the members of a container."""
+        if issubclass(kind, frozendict):
+            return self._covers_frozendict()
+        return not issubclass(kind, deque) or (kind is deque and self._has_objects)
+
     def _add_container(self, value: Any, depth: int, *, has_data: bool) -> None:
-        members = [*value, *value.values()] if isinstance(value, dict) else [*value]
-        is_unordered = isinstance(value, set | frozenset)
+        members = [*members_in(value)]
+        is_unordered = isinstance(value, SETS)
         if PLAIN.issuperset(map(type, members)):
             if has_data:
                 self._add_data(sorted(map(ascii, members)) if is_unordered else members)

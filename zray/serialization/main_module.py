@@ -13,6 +13,8 @@ from weakref import WeakValueDictionary
 from zray.host.stdlib_patches import patch
 
 received: WeakValueDictionary[str, Any] = WeakValueDictionary()
+sentinels: dict[str, Any] = {}
+"""The script's built-in sentinels, which have no weak references."""
 
 
 def register(definition: Any) -> None:
@@ -32,7 +34,7 @@ def is_installed() -> bool:
 
 
 def _lookup(name: str) -> Any:
-    definition = received.get(name)
+    definition = received.get(name, sentinels.get(name))
     if definition is None:
         raise AttributeError(f"module '__main__' has no attribute {name!r}")
     return definition

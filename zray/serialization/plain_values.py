@@ -18,6 +18,7 @@ import msgpack
 from zray.errors import SerializationError
 
 from . import arrays, blob
+from .containers import MAPPINGS
 from .pickler import Output
 from .safe_codec import NotData
 
@@ -35,7 +36,7 @@ _REDUCERS: dict[type[Any], Callable[[Any], Any]] = {
     str: lambda value: (str, (str.__str__(value),)),
     int: lambda value: (int, (int.__int__(value),)),
     float: lambda value: (float, (float.__float__(value),)),
-    dict: lambda value: (dict, (), None, None, iter(value.items())),
+    **dict.fromkeys(MAPPINGS, lambda value: (dict, (), None, None, iter(value.items()))),
     list: lambda value: (list, (), None, iter(value)),
     set: lambda value: (list, (), None, iter(value)),
     frozenset: lambda value: (tuple, ([*value],)),

@@ -11,19 +11,29 @@ import io
 import pickle
 import sys
 from collections import ChainMap
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from enum import Enum
 from functools import cache, lru_cache, partial, update_wrapper
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, ClassVar
 
 from zray.compat.moved_modules import forward
 from zray.errors import SerializationError
 
-from . import class_state, enum_members, main_module, sentinels, sources, tensors
-from .annotations import annotations_of, reduce_forward_ref
-from .definitions import REDUCERS, check_globals, reduce_singleton
-from .lazy_imports import LazyImport, resolve_imports
+from . import (
+    class_state,
+    enum_members,
+    library_classes,
+    main_module,
+    sentinels,
+    sources,
+    tensors,
+    type_statements,
+)
+from .annotation_filter import AnnotationFilter, TrialFilter, is_annotate
+from .annotations import annotations_of
+from .definitions import REDUCERS, check_globals, reduce_singleton, reduce_url
+from .lazy_imports import resolve_imports
 from .set_literals import with_stable_sets
 from .snapshots import is_by_reference
 
@@ -128,34 +138,90 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
         def __init__(self, *arguments: Any, **options: Any) -> None:
             super().__init__(*arguments, **options)
             self.sentinels: dict[int, Any] = {}
+            self.type_parameters: dict[int, Any] = {}
+            self.annotations = AnnotationFilter(new_trial)
 
         def reducer_override(self, value: Any) -> Any:
-            if LazyImport and type(value) is FunctionType and not is_by_reference(value):
-                resolve_imports(value)
-            try:
-                reduced = super().reducer_override(value)
-            except Exception:
-                # cloudpickle reads __annotations__, which may raise from Python 3.14 on.
-                if not isinstance(value, FunctionType):
-                    raise
-                reduced = super().reducer_override(copy_function(value))
-            if reduced is NotImplemented:
-                if issubclass(type(value), Enum) and type(value) not in custom_reducers:
-                    return enum_members.reduce_in_message(value) or reduced
-                if type(value) not in custom_reducers and tensors.has_default_pickle(value):
-                    return tensors.reduce_tensor(value)
-                if self.sentinels and type(value) not in custom_reducers:
-                    reduced = self.sentinels.get(id(value), reduced)
-                return reduce_singleton(value) or reduce_forward_ref(value) or reduced
-            if isinstance(value, type):
-                self.sentinels |= sentinels.reductions(value)
-                return class_state.amend_reduction(value, reduced, persistent=persistent)
-            if not isinstance(value, FunctionType):
+            kind = type(value)
+            if kind is FunctionType:
+                return _reduce_function(value, super().reducer_override, self.annotations)
+            if not issubclass(kind, type):
+                is_custom = kind in custom_reducers
+                return NotImplemented if is_custom else _reduce_instance(self, value)
+            if "__pydantic_complete__" in vars(value) and not is_by_reference(value):
+                library_classes.complete_model(value)
+            if (reduced := super().reducer_override(value)) is NotImplemented:
                 return reduced
-            check_globals(value)
-            return _with_main_registration(value, reduced)
+            self.sentinels |= sentinels.reductions(value)
+            return class_state.amend_reduction(
+                value, reduced, self.annotations, persistent=persistent
+            )
 
     return ByValuePickler
+
+
+@cache
+def _trial_pickler() -> Any:
+    base: Any = by_value_pickler()
+
+    class TrialPickler(base):  # type: ignore[misc]
+        """Tests whether a value can be pickled, apart from its annotations."""
+
+        def __init__(self, trusted: Container[Any]) -> None:
+            super().__init__(SimpleNamespace(write=id), 5, buffer_callback=lambda _buffer: False)
+            self.annotations, self.trusted = TrialFilter(new_trial), trusted
+
+        def reducer_override(self, value: Any) -> Any:
+            is_trusted = issubclass(type(value), type) and value in self.trusted
+            if is_trusted or type(value) in type_statements.KINDS:
+                return tuple, ()
+            return super().reducer_override(value)
+
+    return TrialPickler
+
+
+def new_trial(trusted: Container[Any] = ()) -> Any:
+    """Return a pickler for the trials of an AnnotationFilter, which skips the trusted classes."""
+    return _trial_pickler()(trusted)
+
+
+def _reduce_instance(pickler: Any, value: Any) -> Any:
+    """Reduce a value that is no class or function, or return NotImplemented."""
+    if issubclass(kind := type(value), Enum):
+        return enum_members.reduce_in_message(value) or NotImplemented
+    if tensors.has_default_pickle(value):
+        return tensors.reduce_tensor(value)
+    if kind in type_statements.KINDS:
+        reduced = type_statements.reduce(value, pickler.annotations.filter, pickler.type_parameters)
+        return reduced or NotImplemented
+    return (
+        pickler.sentinels.get(id(value))
+        or reduce_singleton(value)
+        or pickler.annotations.reduce_holder(value)
+        or library_classes.reduce_placeholder(value)
+        or reduce_url(value)
+        or NotImplemented
+    )
+
+
+def _reduce_function(function: FunctionType, reduce: Reducer, annotations: AnnotationFilter) -> Any:
+    """Amend cloudpickle's reduction of a function with its annotations and type parameters."""
+    if not is_by_reference(function):
+        if is_annotate(function):
+            return annotations.reduce_annotate(function)
+        resolve_imports(function)
+    try:
+        reduced = reduce(function)
+    except Exception:  # cloudpickle reads __annotations__, which may raise.
+        reduced = reduce(copy_function(function))
+    if reduced is NotImplemented:
+        return reduced
+    check_globals(function)
+    _attributes, slots = reduced[2]
+    slots["__annotations__"] = annotations.filter_all(slots["__annotations__"])
+    if function.__type_params__:
+        slots["__type_params__"] = function.__type_params__
+    return _with_main_registration(function, reduced)
 
 
 def copy_function(function: FunctionType) -> FunctionType:
@@ -207,7 +273,9 @@ def _reduce_cached(function: Any) -> Any:
 
 
 def _rebuild_cached(function: Any, maxsize: int | None, typed: bool) -> Any:
-    return lru_cache(maxsize, typed)(function)
+    cached = lru_cache(maxsize, typed)(function)
+    cached.__annotations__ = annotations_of(function)  # A received function has no __annotate__.
+    return cached
 
 
 def _with_main_registration(function: FunctionType, reduced: Any) -> Any:

@@ -30,13 +30,14 @@ from types import (
     UnionType,
     WrapperDescriptorType,
 )
-from typing import Any
+from typing import Any, ParamSpec, TypeAliasType, TypeVar, TypeVarTuple
 
 from zray.host import interpreter
 from zray.protocol import knobs
 
 from . import snapshots
 from .annotations import annotations_of
+from .containers import IMMUTABLE, MUTABLE, members_in
 from .lazy_imports import resolve_imports
 
 # The allow-list of immutable values that a cached class may refer to.
@@ -82,10 +83,8 @@ def is_immutable(value: Any) -> bool:
 _ATOMS = frozenset((int, float, bool, type(None), type(Ellipsis), type(NotImplemented)))
 """Types that are singletons, or whose identity pickle does not preserve."""
 _C_DESCRIPTORS = (MemberDescriptorType, MethodDescriptorType, WrapperDescriptorType)
-_TYPING_FIELDS = (
-    *("__origin__", "__args__", "__metadata__", "__bound__", "__constraints__"),
-    *("__supertype__", "__value__"),
-)
+TYPE_PARAMETERS = (TypeVar, ParamSpec, TypeVarTuple)
+_TYPING_FIELDS = ("__origin__", "__args__", "__metadata__", "__bound__", "__supertype__")
 _METADATA = frozenset(
     (
         *("__annotations__", "__annotations_cache__", "__dataclass_fields__", "__slots__"),
@@ -98,7 +97,7 @@ _METHOD_FACTORIES = frozenset(("collections", "dataclasses", "reprlib"))
 """Modules that generate methods whose closures are private to those methods."""
 _STORES = frozenset(("STORE_GLOBAL", "DELETE_GLOBAL"))
 _DYNAMIC_ACCESS = frozenset(("globals", "exec", "eval"))
-_CONTAINERS = (dict, list, set)
+_CONTAINERS = frozenset(MUTABLE)
 _ITEMS_MAX = knobs.tunes(2048, tiny=8)
 """Both sides compare all items for each value, so a class with more is pickled with each value."""
 _ARRAY_BYTES_MAX = knobs.tunes(64 * 1024, tiny=64)
@@ -160,6 +159,14 @@ def global_names(code: CodeType) -> tuple[str, ...] | None:
     return tuple(dict.fromkeys(names)) if _DYNAMIC_ACCESS.isdisjoint(names) else None
 
 
+def lazy_parts(value: Any) -> dict[str, Any]:
+    """Return the function that evaluates each part of an alias or a type parameter, by its name."""
+    names = ["value", "bound", "constraints"]
+    names += ["default"] * (type(value) is not TypeAliasType and value.has_default())
+    found = {name: getattr(value, f"evaluate_{name}", None) for name in names}
+    return {name: each for name, each in found.items() if each is not None}
+
+
 def _array_state(array: Any) -> tuple[Any, ...]:
     return array.dtype, array.shape, array.strides, array.flags.writeable, array.tobytes()
 
@@ -175,6 +182,8 @@ class Snapshot:
         """Mutable data, and named strings and tuples, which a program may compare with `is`."""
         self.mutables: list[Any] = []
         """The program's own containers and arrays."""
+        self._type_ids: set[int] = set()
+        """The aliases and type parameters so far, which may refer to themselves."""
         self._arrays: list[Any] = []
         self._array_states: list[Any] = []
         self._objects: list[Any] = []
@@ -239,11 +248,13 @@ class Snapshot:
         kind = type(value)
         if kind in _ATOMS:
             return
-        if kind in (tuple, frozenset) or snapshots.is_immutable(value):
-            is_singleton = (kind is str and len(value) <= 1) or (kind is tuple and not value)
+        if kind in IMMUTABLE or snapshots.is_immutable(value):
+            is_singleton = (kind is str and len(value) <= 1) or (
+                kind in (tuple, frozendict) and not value
+            )
             if named and not is_singleton:
                 self.data_ids.add(id(value))
-            for item in value if kind in (tuple, frozenset) else ():
+            for item in members_in(value) if kind in IMMUTABLE else ():
                 self.add(item, named=named)
         elif issubclass(kind, (type, FunctionType, ModuleType, _LRU_CACHE)):
             self._add_definition(value)
@@ -291,7 +302,7 @@ class Snapshot:
             raise NotCacheableError
         for table in (attributes, annotations, function.__kwdefaults__):
             self._add_contents(table)
-        self.add((function.__defaults__, function.__doc__))
+        self.add((function.__defaults__, function.__doc__, function.__type_params__))
         namespace = function.__globals__
         for cell in function.__closure__ or ():
             self.watch(cell)
@@ -320,6 +331,19 @@ class Snapshot:
         for item in tuple(table):
             self.add(item, named=named)
 
+    def _parts_of_type(self, value: Any) -> Iterable[Any]:
+        """Return the parts of an alias or a type parameter, unless the walk has had them."""
+        if id(value) in self._type_ids:
+            return ()
+        self._type_ids.add(id(value))
+        parts = [getattr(value, "__type_params__", ())]
+        for name in lazy_parts(value):
+            try:
+                parts.append(getattr(value, f"__{name}__"))
+            except Exception:  # The pickle has the text of this part.
+                parts.append(name)
+        return parts
+
     def _parts(self, value: Any) -> Iterable[Any]:
         """Return the parts of a wrapper, descriptor or annotation."""
         kind = type(value)
@@ -334,8 +358,10 @@ class Snapshot:
             return (value.__self__,)  # A method such as TABLE.get exposes its owner.
         if kind in _C_DESCRIPTORS:
             return (value.__objclass__,)
-        if (kind.__module__, kind.__name__) == ("builtins", "sentinel"):
-            return ()  # From Python 3.15 on, dataclasses.MISSING is one. It is pickled by its name.
+        if kind is sentinel:
+            return ()  # It is pickled by its name.
+        if kind is TypeAliasType or kind in TYPE_PARAMETERS:
+            return self._parts_of_type(value)
         if issubclass(kind, Enum):
             return (kind,)  # A member is pickled as a lookup in its class.
         if kind in (GenericAlias, UnionType) or kind.__module__ == "typing":

@@ -10,7 +10,6 @@ contain data. A container whose data has been saved never becomes a resource.
 
 import gc
 import logging
-from collections import deque
 from collections.abc import Callable, Collection, MutableMapping, MutableSequence
 from functools import cache
 from numbers import Number
@@ -20,12 +19,12 @@ from typing import Any
 from zray.protocol import knobs
 
 from .blob import PLAIN
+from .containers import CONTAINERS
 from .module_sources import is_users_class
 
 START_HOOK, DECLARATION = "__zray_start__", "__zray_transient__"
 UNSET: Any = object()
 """The value of an attribute that does not exist."""
-_CONTAINERS = (dict, list, set, frozenset, tuple, deque)
 _WRAPPER_DEPTH = knobs.tunes(3)
 """A value wraps an attribute's earlier value if at most this many references lead to that. Any
 other value is saved whole, like other data."""
@@ -38,13 +37,13 @@ class _Replaced:
     def __init__(self, earlier: Any, value: Any) -> None:
         self.earlier = earlier
         self.is_resource = False
-        self.is_silent = earlier is None and not isinstance(value, _CONTAINERS)
+        self.is_silent = earlier is None and not isinstance(value, CONTAINERS)
         self._from_hook = _identity(value)
         self._checked: tuple[int, type] | None = None
         self._has_data = False
 
     def check(self, value: Any, can_save: Callable[[Any], bool], *, has_failed: bool) -> None:
-        is_container, identity = isinstance(value, _CONTAINERS), _identity(value)
+        is_container, identity = isinstance(value, CONTAINERS), _identity(value)
         if type(value) in PLAIN:
             self.is_resource = False
         elif self._has_data:
@@ -69,9 +68,7 @@ class _Replaced:
             return
         self.is_silent = False
         # A client in place of None may become unpicklable only when it connects.
-        self._has_data |= (
-            bool(value) if isinstance(value, _CONTAINERS) else self.earlier is not None
-        )
+        self._has_data |= bool(value) if isinstance(value, CONTAINERS) else self.earlier is not None
 
 
 class Transient:
@@ -108,7 +105,7 @@ class Transient:
 
 def _summary(value: Any) -> Any:
     """Return a scalar itself, the length of a container, or None for a flag or any other object."""
-    if isinstance(value, _CONTAINERS):
+    if isinstance(value, CONTAINERS):
         return len(value)
     return value if type(value) is not bool and isinstance(value, Number | str | bytes) else None
 
@@ -139,7 +136,7 @@ def _identity(value: Any) -> tuple[int, type]:
 
 
 def _wraps(value: Any, inner: Any) -> bool:
-    if type(inner) in PLAIN or isinstance(inner, _CONTAINERS) or type(value) is type(inner):
+    if type(inner) in PLAIN or isinstance(inner, CONTAINERS) or type(value) is type(inner):
         return False
     level = [value]
     for _depth in range(_WRAPPER_DEPTH):

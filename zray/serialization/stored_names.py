@@ -43,6 +43,10 @@ class StoredNames:
         self._written: WeakKeyDictionary[Any, _Stored] = WeakKeyDictionary()
         self._read: dict[bytes, Any] = {}
 
+    def __contains__(self, definition: Any) -> bool:
+        """Return whether this table has already written a class or function."""
+        return definition in self._written
+
     def reduce(self, definition: Any, refs: list[Any]) -> Any:
         """Return the reduction of a by-value class or function, or None if it has no name."""
         stored, version = self._written.get(definition), class_state.version_of(definition)

@@ -30,6 +30,7 @@ import xxhash
 
 from zray.protocol import knobs
 from zray.serialization import contained_refs, main_module
+from zray.serialization.containers import CONTAINERS, IMMUTABLE, members_in
 from zray.serialization.content_hash import ContentHasher
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.reducers import by_value_pickler, install_tensor_reducer
@@ -38,12 +39,12 @@ from zray.serialization.snapshots import global_names, is_by_reference
 _ATOMS = frozenset((int, bool, str, bytes, type(None), ModuleType))
 _PLAIN = _ATOMS | {float}
 _CODE = (FunctionType, classmethod, staticmethod, property)
-_IMMUTABLE = (tuple, frozenset, type, Enum, datetime.date, datetime.tzinfo)
+_IMMUTABLE = (*IMMUTABLE, sentinel, type, Enum, datetime.date, datetime.tzinfo)
 _LARGE_BYTES = knobs.tunes(1024)
 """The copies share a variable whose pickle is larger."""
 _code_of = attrgetter("__code__")
 _ADDRESSES = "zray_addresses"
-_SPECIAL = (Enum, MethodType, BuiltinFunctionType)
+_SPECIAL = (Enum, sentinel, MethodType, BuiltinFunctionType)
 """The instances that the by-value pickler reduces in its own way."""
 _HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
 _ByValuePickler: Any = by_value_pickler()
@@ -723,10 +724,9 @@ def _is_stateless(function: Any) -> bool:
 
 def _is_plain(value: Any, depth: int = 3) -> bool:
     """Return whether a value has only atoms, in a few levels of built-in containers."""
-    if type(value) is dict:
-        value = (*value, *value.values())
-    elif type(value) not in (tuple, list):
+    if type(value) not in CONTAINERS:
         return type(value) in _PLAIN
+    value = members_in(value)
     if _PLAIN.issuperset(map(type, value)):
         return True
     return depth > 0 and all(_is_plain(each, depth - 1) for each in value)

@@ -258,5 +258,9 @@ def _digests(step: ReplayStep, *, has_origin: bool) -> list[int]:
     if step.error is not None:
         return [checksum_of_error(step.error) if has_origin else 0]
     if has_origin:
-        return [checksum_of(step.value), checksum_of(step.value, has_objects=False)]
+        return [
+            checksum_of(step.value, covers_frozendict=lambda: True),
+            checksum_of(step.value),
+            checksum_of(step.value, has_objects=False),
+        ]
     return [legacy_checkpoint.checksum_of(step.value)]
