@@ -16,7 +16,7 @@ from zray.errors import SerializationError, TaskError
 from zray.protocol import knobs
 from zray.protocol.limits import GATEWAY_BUFFERS_MAX
 from zray.protocol.sizes import truncated
-from zray.serialization.containers import MAPPINGS, SETS
+from zray.serialization.containers import SETS
 from zray.serialization.safe_codec import NotData, data_blob
 
 Buffer = bytes | memoryview
@@ -99,8 +99,6 @@ class ResultEncoder:
         """Convert a value that MessagePack does not support."""
         if isinstance(part, SETS):
             return list(part)
-        if isinstance(part, MAPPINGS):
-            return dict(part)
         if type(part) is complex:
             return self._array("<c16", [], struct.pack("<dd", part.real, part.imag))
         numpy = sys.modules.get("numpy")

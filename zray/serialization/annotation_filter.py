@@ -12,9 +12,9 @@ import copy
 import operator
 import pickle
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
-from types import FunctionType, GenericAlias
+from types import CodeType, FunctionType, GenericAlias
 from typing import Annotated, Any
 
 from zray.interrupts.atomic import succeeds_on_retry
@@ -58,6 +58,12 @@ class AnnotationFilter:
         filtered = {name: self.filter(each) for name, each in annotations.items()}
         is_same = all(map(operator.is_, filtered.values(), annotations.values()))
         return annotations if is_same else filtered
+
+    def filter_globals(self, code: CodeType, variables: dict[str, Any]) -> None:
+        """Filter the globals that a function needs only for annotations inside its body."""
+        if CodeType in map(type, code.co_consts):
+            needed = {*_names_outside_annotations(code)}
+            variables |= {k: self.filter(v) for k, v in variables.items() if k not in needed}
 
     def filter(self, annotation: Any) -> Any:
         """Return an annotation without the parts that cannot be pickled."""
@@ -142,6 +148,15 @@ class TrialFilter(AnnotationFilter):
 
     def filter(self, annotation: Any) -> Any:
         return None
+
+
+def _names_outside_annotations(code: CodeType) -> Iterator[str]:
+    # The compiler gives the parameter ".format" to the lazy parts of `type` statements.
+    if code.co_name != "__annotate__" and code.co_varnames[:1] != (".format",):
+        yield from code.co_names
+        for constant in code.co_consts:
+            if type(constant) is CodeType:
+                yield from _names_outside_annotations(constant)
 
 
 def is_annotate(function: FunctionType) -> bool:

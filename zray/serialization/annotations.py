@@ -8,11 +8,16 @@ import logging
 import typing
 from typing import TYPE_CHECKING, Any
 
+from zray.protocol import version
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from inspect import Signature
 
 Annotations = dict[str, Any]
+_VALUES_SINCE = 8
+"""Before this cluster version, one annotation that cannot be evaluated turns all others into text.
+Release 0.6 may be unable to load their values."""
 
 
 def annotations_of(owner: Any) -> Annotations:
@@ -37,7 +42,8 @@ def annotations_from(annotate: Any, owner: Any = None) -> Annotations:
 
     if (complete := read(Format.VALUE)) is not None:
         return complete
-    texts, values = read(Format.STRING) or {}, read(Format.FORWARDREF) or {}
+    texts = read(Format.STRING) or {}
+    values = (version.in_use() >= _VALUES_SINCE and read(Format.FORWARDREF)) or {}
     return texts | {name: each for name, each in values.items() if not _has_forward_ref(each)}
 
 

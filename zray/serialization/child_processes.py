@@ -34,7 +34,8 @@ def install() -> None:
 
 def _reduce(_pickler: Any, value: Any) -> Any:
     if type(value) is sentinel:
-        return builtin_sentinels.reduce(value) or NotImplemented
+        reduced = builtin_sentinels.reduce(value)
+        return NotImplemented if reduced is None else (_load_sentinel, reduced[1])
     if (
         not isinstance(value, (type, FunctionType))
         or value.__module__ != "__main__"
@@ -75,13 +76,23 @@ def _pickler_class() -> Any:
     return ChildPickler
 
 
+def _install_in_child() -> None:
+    """Extend the pickler of a child, which sends values back and may start children of its own."""
+    is_starting = getattr(multiprocessing.current_process(), "_inheriting", False)
+    if is_starting or multiprocessing.parent_process() is not None:
+        install()
+
+
+def _load_sentinel(*identity: Any) -> Any:
+    _install_in_child()
+    return builtin_sentinels.load(*identity)
+
+
 def _load(name: str, data: bytes) -> Any:
     """Return this process's definition with this name, or else load the one in `data`."""
     definition = main_module.received.get(name)
     if definition is None:
-        is_starting = getattr(multiprocessing.current_process(), "_inheriting", False)
-        if is_starting or multiprocessing.parent_process() is not None:
-            install()  # The child sends instances back, and may start children of its own.
+        _install_in_child()
         current = dict(_main_globals)
         definition = pickle.loads(data)
         _main_globals.update(current)  # The child's own assignments take precedence.

@@ -219,6 +219,7 @@ def _reduce_function(function: FunctionType, reduce: Reducer, annotations: Annot
     check_globals(function)
     _attributes, slots = reduced[2]
     slots["__annotations__"] = annotations.filter_all(slots["__annotations__"])
+    annotations.filter_globals(function.__code__, slots["__globals__"])
     if function.__type_params__:
         slots["__type_params__"] = function.__type_params__
     return _with_main_registration(function, reduced)

@@ -2,9 +2,9 @@
 
 A blob of codec 4 is MessagePack, followed by the raw buffers of its numpy arrays. Whatever the
 bytes are, decoding builds only None, bool, int, float, complex, str, bytes, list, tuple, dict, set,
-frozenset, frozendict, datetime, and arrays and scalars of numpy's plain dtypes. It never unpickles,
-and never looks up a class or function by name. A bytearray or zmq.Frame arrives as bytes.
-Subclasses are rejected.
+frozenset, datetime, and arrays and scalars of numpy's plain dtypes. It never unpickles, and never
+looks up a class or function by name. A bytearray or zmq.Frame arrives as bytes, and a frozendict as
+a dict. Subclasses are rejected.
 """
 
 import math
@@ -22,7 +22,7 @@ from zray.protocol.outcome import DATA_PREFIX
 
 ALIGNMENT_BYTES = 64
 _HEADER = struct.Struct("<3sxIQ")
-_TUPLE, _INTEGER, _COMPLEX, _SET, _FROZENSET, _ARRAY, _SCALAR, _FROZENDICT = range(8)
+_TUPLE, _INTEGER, _COMPLEX, _SET, _FROZENSET, _ARRAY, _SCALAR = range(7)
 _DTYPE = re.compile(r"[<>|=]?[biufcmMSU][0-9]*(\[[0-9a-z]+\])?")
 _READ_ONLY = "read-only"
 _BUFFERS_MAX = knobs.raises(1 << 16)
@@ -34,7 +34,7 @@ _DEPTH_MAX = knobs.raises(32)
 """The deepest nesting of tuples and sets in plain data. A deeper value raises SerializationError,
 because each level takes 40 KB of the reader's C stack."""
 _PLAIN = (
-    "None, bool, int, float, complex, str, bytes, list, tuple, dict, set, frozenset, frozendict and"
+    "None, bool, int, float, complex, str, bytes, list, tuple, dict, set, frozenset and"
     " numpy arrays of numbers, strings and times"
 )
 
@@ -110,8 +110,6 @@ def _extension(part: Any, buffers: list[bytes], depth: int) -> Any:
     if kind is set or kind is frozenset:
         packed = _pack(list(part), buffers, depth)
         return msgpack.ExtType(_SET if kind is set else _FROZENSET, packed)
-    if kind is frozendict:
-        return msgpack.ExtType(_FROZENDICT, _pack(dict(part), buffers, depth))
     if kind is getattr(sys.modules.get("zmq"), "Frame", None):
         return part.bytes
     numpy = sys.modules.get("numpy")
@@ -231,12 +229,11 @@ def _integer(packed: bytes) -> int:
     return int.from_bytes(packed, "big", signed=True)
 
 
-_NESTED = frozenset((_TUPLE, _SET, _FROZENSET, _FROZENDICT))
+_NESTED = frozenset((_TUPLE, _SET, _FROZENSET))
 _CONSTRUCTORS: dict[int, Callable[[Any], Any]] = {
     _TUPLE: tuple,
     _INTEGER: _integer,
     _COMPLEX: _complex,
     _SET: set,
     _FROZENSET: frozenset,
-    _FROZENDICT: frozendict,
 }
