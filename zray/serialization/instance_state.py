@@ -498,7 +498,11 @@ class _Unpickler(pickle.Unpickler):
         is_ours = module in (__name__, aliasing.__name__, sentinels.__name__, stored_names.__name__)
         if is_ours:
             return self._replacements.get(loaded, loaded)
-        return self._table.pinned.get(bindings.Name(module, name), loaded)
+        pinned = self._table.pinned.get(bindings.Name(module, name))
+        # An object such as typing.Annotated has the name of the function that it wraps.
+        if pinned is None or not isinstance(bindings.unwrap(loaded), type | FunctionType):
+            return loaded
+        return pinned
 
 
 class _Format1Unpickler(_Unpickler):
