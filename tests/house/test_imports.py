@@ -106,6 +106,7 @@ PURE = (
     *("zray.autoscaler.backlog", "zray.autoscaler.packing", "zray.autoscaler.policy"),
     *("zray.gateway.calls", "zray.gateway.clients", "zray.gateway.exports", "zray.gateway.values"),
     "zray.gateway.majordomo",
+    *("zray.serialization.annotations", "zray.serialization.containers"),
     "zray.serialization.safe_codec",
     "zray.util.scheduling_strategies",
     *("zray.util.collective.buffers", "zray.util.collective.link_protocol"),

@@ -39,6 +39,7 @@ _HOLDERS = {
     ),
 }
 """The attributes that hold annotations, by the module and the name of their class."""
+HOLDER_MODULES = frozenset(("annotationlib", *(module for module, _name in _HOLDERS)))
 
 
 class AnnotationFilter:

@@ -126,7 +126,8 @@ def _paths_in(module: str) -> dict[str, Any]:
     sentinel of the scope has that name. A path thus survives the renaming of a variable.
     """
     paths: dict[str, Any] = {}
-    scopes = [("", {**getattr(sys.modules.get(module), "__dict__", {})}, (0,))]
+    scopes: list[tuple[str, dict[str, Any], tuple[int, ...]]]
+    scopes = [("", {**getattr(sys.modules.get(module), "__dict__", {})}, ())]
     for prefix, variables, outer in scopes:  # The list grows during the loop.
         own = {k: v for k, v in variables.items() if type(v) is sentinel and v.__module__ == module}
         names = Counter(each.__name__ for each in {*own.values()})

@@ -71,12 +71,11 @@ def _warn_of_environ(name: str) -> None:
 
 
 def reduce_url(value: Any) -> Any:
-    """Reduce a result of urllib.parse that has only its fields, or return None for another value.
+    """Reduce a result of urllib.parse that has only its fields, or return None for another tuple.
 
     The __getstate__ of such a result raises TypeError in Python 3.15.1.
     """
-    if not issubclass(kind := type(value), tuple):
-        return None
+    kind = type(value)
     is_url = getattr(kind.__getstate__, "__module__", None) == "urllib.parse"
     if is_url and object.__getstate__(value) is None and kind.__reduce__ is object.__reduce__:
         return vars(copyreg)["__newobj__"], (kind, *value)

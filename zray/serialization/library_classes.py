@@ -19,6 +19,7 @@ _OPTIONS = (
     *("cache_hash", "omit_defaults", "forbid_unknown_fields", "tag", "tag_field"),
 )
 """The options of a Struct that its __struct_config__ has."""
+PLACEHOLDER_MODULE = "pydantic._internal._mock_val_ser"
 Fields = dict[str, dict[str, Any]]
 """The arguments of msgspec.field() for each field that a Struct declares."""
 
@@ -38,13 +39,11 @@ def complete_model(cls: Any) -> None:
 
 
 def reduce_placeholder(value: Any) -> Any:
-    """Reduce the validator or schema of an incomplete model, or return None for any other value.
+    """Reduce the validator or schema of an incomplete model of pydantic.
 
     pickle would look for __setstate__, and the placeholder's __getattr__ would recurse.
     """
     kind: Any = type(value)
-    if kind.__module__ != "pydantic._internal._mock_val_ser":
-        return None
     slots = {name: getattr(value, name) for name in kind.__slots__}
     return object.__new__, (kind,), slots, None, None, set_slots
 

@@ -30,7 +30,7 @@ from . import (
     tensors,
     type_statements,
 )
-from .annotation_filter import AnnotationFilter, TrialFilter, is_annotate
+from .annotation_filter import HOLDER_MODULES, AnnotationFilter, TrialFilter, is_annotate
 from .annotations import annotations_of
 from .definitions import REDUCERS, check_globals, reduce_singleton, reduce_url
 from .lazy_imports import resolve_imports
@@ -194,14 +194,14 @@ def _reduce_instance(pickler: Any, value: Any) -> Any:
     if kind in type_statements.KINDS:
         reduced = type_statements.reduce(value, pickler.annotations.filter, pickler.type_parameters)
         return reduced or NotImplemented
-    return (
-        pickler.sentinels.get(id(value))
-        or reduce_singleton(value)
-        or pickler.annotations.reduce_holder(value)
-        or library_classes.reduce_placeholder(value)
-        or reduce_url(value)
-        or NotImplemented
-    )
+    reduced = pickler.sentinels.get(id(value)) or reduce_singleton(value)
+    if (module := kind.__module__) in HOLDER_MODULES:
+        reduced = pickler.annotations.reduce_holder(value)
+    elif module == library_classes.PLACEHOLDER_MODULE:
+        reduced = library_classes.reduce_placeholder(value)
+    elif issubclass(kind, tuple):
+        reduced = reduce_url(value)
+    return reduced or NotImplemented
 
 
 def _reduce_function(function: FunctionType, reduce: Reducer, annotations: AnnotationFilter) -> Any:

@@ -7,8 +7,6 @@ pickle fills that list after the object exists. A part that the sender cannot ev
 statement as its text, and raises NameError in the receiver too. No pickle has bytecode for them.
 """
 
-import ast
-import pkgutil
 import sys
 import typing
 from collections.abc import Callable
@@ -47,7 +45,9 @@ def reduce(value: Any, filter_part: Filter, known: dict[int, Any]) -> Any:
     if _is_importable(value, value.__name__):
         return None
     if _is_importable(value, qualname := getattr(value, "__qualname__", "")):
-        return pkgutil.resolve_name, (f"{value.__module__}:{qualname}",)
+        from pkgutil import resolve_name
+
+        return resolve_name, (f"{value.__module__}:{qualname}",)
     if version.in_use() < _SINCE:
         return _reduce_for_release_0_6(value, filter_part)
     is_alias = type(value) is TypeAliasType
@@ -91,7 +91,7 @@ def _source_of(evaluate: Any) -> str:
 
     try:
         source = call_evaluate_function(evaluate, Format.STRING)
-        ast.parse(f"({source},)", mode="eval")
+        compile(f"({source},)", "<type statement>", "eval")
     except Exception:  # Python cannot recover the text of every expression.
         return "unknown"
     return source
