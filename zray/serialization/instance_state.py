@@ -43,8 +43,15 @@ from . import (
     sentinels,
     stored_names,
 )
+from .annotation_filter import AnnotationFilter
 from .definitions import reduce_singleton
-from .reducers import by_value_pickler, custom_reducers, dump_by_value, install_tensor_reducer
+from .reducers import (
+    by_value_pickler,
+    custom_reducers,
+    dump_by_value,
+    install_tensor_reducer,
+    new_trial,
+)
 from .snapshots import is_by_reference
 from .start_hook import START_HOOK, UNSET, Transient
 
@@ -412,6 +419,7 @@ def _pickler() -> Any:
             self.torch: Any = sys.modules.get("torch")  # Another thread may be importing it.
             self.tensor_type: Any = getattr(self.torch, "Tensor", ())
             self.kinds: set[type] = set()
+            self.annotations = AnnotationFilter(partial(new_trial, codec.names))
             self.unsearched = [codec.cls]
             """The classes so far whose sentinels are not in `sentinels` yet."""
 
@@ -495,7 +503,11 @@ class _Unpickler(removed_names.Unpickler):
         is_ours = module in (__name__, aliasing.__name__, sentinels.__name__, stored_names.__name__)
         if is_ours:
             return self._replacements.get(loaded, loaded)
-        return self._table.pinned.get(bindings.Name(module, name), loaded)
+        pinned = self._table.pinned.get(bindings.Name(module, name))
+        # An object such as typing.Annotated has the name of the function that it wraps.
+        if pinned is None or not isinstance(bindings.unwrap(loaded), type | FunctionType):
+            return loaded
+        return pinned
 
 
 class _Format1Unpickler(_Unpickler):

@@ -38,6 +38,7 @@ _VARIABLE_LOADS = re.compile(r"LOAD_(FAST(?!_AND_CLEAR).*|DEREF)")
 _IMMEDIATE_LOADS = ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 """The argument of these instructions stands for a constant that `co_consts` lacks."""
 _CONSTANT_LOADS = ("LOAD_CONST", *_IMMEDIATE_LOADS)
+_GENERATOR = "<genexpr>"
 _CACHE = 0
 """The opcode that fills the space after an instruction."""
 
@@ -206,7 +207,8 @@ def _has_body(code: CodeType, family: list[StoredCode], encoding: _Encoding) -> 
             constants == [each.argval for each in body]
             and _literals_of([*constants, None]) == literals | {"None"}
         )
-    return _has_same_end(own, arguments) and all(
+    # The versions differ in the end of a generator expression, so the code around it checks that.
+    return (code.co_name == _GENERATOR or _has_same_end(own, arguments)) and all(
         _is_stored(instruction, arguments.get(span, []), literals, encoding)
         for instruction, span in own
     )
@@ -276,6 +278,8 @@ def _is_stored(
     raw = {each.byte for each in arguments}
     if opname in _IMMEDIATE_LOADS and encoding.has_immediates and instruction.arg in raw:
         return True
+    if type(operand) is CodeType:
+        return operand.co_name != _GENERATOR or bool(arguments)
     if opname in _CONSTANT_LOADS:
         return _literals_of([operand]) <= literals
     if opname == "BINARY_OP":  # A subscript had an instruction of its own before Python 3.14.

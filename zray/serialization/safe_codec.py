@@ -3,8 +3,8 @@
 A blob of codec 4 is MessagePack, followed by the raw buffers of its numpy arrays. Whatever the
 bytes are, decoding builds only None, bool, int, float, complex, str, bytes, list, tuple, dict, set,
 frozenset, datetime, and arrays and scalars of numpy's plain dtypes. It never unpickles, and never
-looks up a class or function by name. A bytearray or zmq.Frame arrives as bytes. Subclasses are
-rejected.
+looks up a class or function by name. A bytearray or zmq.Frame arrives as bytes, and a frozendict as
+a dict. Subclasses are rejected.
 """
 
 import math

@@ -82,6 +82,7 @@ def test_each_function_is_the_one_that_this_python_compiles(python, text):
         ("CURRIED", "first / second", "first % second"),
         ("totals", "0 < row", "1 < row"),
         ("totals", "row % 2", "row % 3"),
+        ("totals", "row % 2 for row in rows", "row % 2 for row in rows if row"),
         (
             "totals",
             "[row for row in rows if is_kept(row)]",
