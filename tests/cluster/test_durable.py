@@ -2,7 +2,6 @@
 
 import os
 import stat
-import sys
 import tarfile
 import threading
 from pathlib import Path
@@ -238,9 +237,6 @@ def test_a_directory_of_format_2_opens(node, tmp_path):
     assert get(carts["large"].add.remote(1)) == ["large", "x" * 300_000, 1]
     carts.close(), zray.kill(payer), zray.kill(payee)
     unreplayed = durable_writer.create(tmp_path, "unreplayed", "replay")
-    if sys.version_info[:2] == (3, 11):
-        assert get(unreplayed.read.remote()) == ([3, 3, 0, 0], [20_000, 40_000])
-    else:  # A fingerprint covers bytecode.
-        with pytest.raises(zray.errors.ReplayError):
-            get(unreplayed.read.remote())
+    with pytest.raises(zray.errors.ReplayError, match="logged calls without the source of"):
+        get(unreplayed.read.remote())  # Its class is in a module.
     zray.kill(unreplayed)

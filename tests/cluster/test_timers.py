@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 import tarfile
 import time
 from pathlib import Path
@@ -300,13 +299,11 @@ def test_the_timers_and_batches_in_a_stored_directory_open(tmp_path):
         for member in archive:
             if member.isfile():
                 (tmp_path / Path(member.name).name).write_bytes(archive.extractfile(member).read())
-    expected = {"checkpointed": ["hourly"]}
-    if sys.version_info[:2] == (3, 11):  # A fingerprint covers bytecode.
-        expected["logged"] = ["a", "b", "hourly", "later"]
-    for name, texts in expected.items():
-        actor = timers_writer.create(tmp_path, name)
-        wait_until(lambda actor=actor, texts=texts: sorted(seen(actor)) == texts)
-        zray.kill(actor)
+    actor = timers_writer.create(tmp_path, "checkpointed")
+    wait_until(lambda: seen(actor) == ["hourly"])
+    zray.kill(actor)
+    with pytest.raises(zray.errors.ReplayError, match="logged calls without the source of"):
+        seen(timers_writer.create(tmp_path, "logged"))  # Its class is in a module.
 
 
 @pytest.mark.parametrize("options", [{}, {"recovery": "replay"}])

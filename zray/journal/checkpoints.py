@@ -23,8 +23,6 @@ _WHOLE_FORMAT = 3
 """In format 3 the attempts may be left out, their calls have positions, and the deduplication table
 has marks and streams. It serves every header that has no changes of tables and no references."""
 _FORMAT = 4
-CHANGES_SINCE = 7
-"""The cluster version from which a header may need format 4."""
 PENDING, TIMERS, STORED_REFS = range(3)
 """The numbers of the tables."""
 _MSGPACK_LIST = 0x90

@@ -15,8 +15,6 @@ from zray.protocol.packing import packb, unpackb
 from zray.serialization.containers import CONTAINERS, MAPPINGS, members_in
 from zray.serialization.content_hash import ContentHasher
 
-SINCE = 7
-"""The cluster version from which a spec and a journal have a summary."""
 _MEMBERS_MAX = knobs.tunes(10_000)
 """An argument with more members is not compared, and neither is one that contains itself."""
 _ENTRIES_MAX = knobs.tunes(100)

@@ -48,8 +48,6 @@ _WORD = struct.Struct("=Q")
 _SUCCESSION = struct.Struct("=I6Q")
 """A format number and the two versions. Their CRC-32 follows as a word."""
 _SUCCESSION_FORMAT, _SUCCESSION_AT = 1, 1024
-SUCCESSION_SINCE = 7
-"""The cluster version from which every node reads a succession."""
 _BRANCH, _LEAF, _OVERFLOW_NODE = 1, 2, 1
 _NO_PAGE = 2**64 - 1
 _UNWRITTEN_PAGES = 1 << 22

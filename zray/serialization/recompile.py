@@ -5,7 +5,7 @@ recorded the hash of the file at each commit, even for a lambda from before an e
 therefore matches only if its parameters, variables, names, literals and operators equal the stored
 ones, at the same columns. It may have moved to another line.
 
-The check needs no opcodes of other versions. For each instruction that this Python compiles, it
+The check does not decode the stored bytecode. For each instruction that this Python compiles, it
 looks for the same operand among the arguments of the stored instructions at that position.
 """
 
@@ -19,6 +19,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from itertools import pairwise
 from operator import itemgetter
 from types import CodeType
 from typing import Any, NamedTuple
@@ -39,6 +40,10 @@ _IMMEDIATE_LOADS = ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 """The argument of these instructions stands for a constant that `co_consts` lacks."""
 _CONSTANT_LOADS = ("LOAD_CONST", *_IMMEDIATE_LOADS)
 _GENERATOR = "<genexpr>"
+_LOOKALIKES = (
+    *("BUILD_LIST", "BUILD_MAP", "BUILD_SET", "BUILD_TUPLE", "UNARY_INVERT", "UNARY_NEGATIVE"),
+)
+"""Only their opcodes tell these instructions apart, as in `[]` and `{}`."""
 _CACHE = 0
 """The opcode that fills the space after an instruction."""
 
@@ -46,6 +51,8 @@ _CACHE = 0
 class _Encoding(NamedTuple):
     """How one version of Python encodes the arguments of its instructions."""
 
+    lookalikes: tuple[int, ...]
+    """The opcodes of _LOOKALIKES."""
     comparison_shift: int = 5
     attribute_shift: int = 1
     has_pairs: bool = True
@@ -54,11 +61,13 @@ class _Encoding(NamedTuple):
 
 
 _ENCODINGS = {
-    "3.11": _Encoding(0, 0, has_pairs=False, has_immediates=False),
-    "3.12": _Encoding(4, has_pairs=False, has_immediates=False),
-    "3.13": _Encoding(has_immediates=False),
+    "3.11": _Encoding((103, 105, 104, 102, 15, 11), 0, 0, has_pairs=False, has_immediates=False),
+    "3.12": _Encoding((103, 105, 104, 102, 15, 11), 4, has_pairs=False, has_immediates=False),
+    "3.13": _Encoding((47, 48, 49, 52, 41, 42), has_immediates=False),
+    "3.14": _Encoding((46, 47, 48, 51, 40, 41)),
+    "3.15": _Encoding((44, 45, 46, 49, 38, 39)),
 }
-"""The versions that differ from this one. Release 0.1 has run on these, and has recorded none."""
+"""A later version reads as the last one. Release 0.1 has not recorded its version."""
 
 
 class StoredCode(NamedTuple):
@@ -90,9 +99,10 @@ _Span = tuple[Any, ...]
 
 
 class _Argument(NamedTuple):
-    """The lowest byte of the argument of a stored instruction."""
+    """The lowest byte of the argument of a stored instruction, with its context."""
 
     byte: int
+    opcode: int
     span: _Span
     code: StoredCode
     following: list[_Argument]
@@ -137,7 +147,7 @@ class CompiledText:
         """
         stored = family[0]
         namesakes = self._by_name.get(_VERSION_SCOPES.sub("", stored.co_qualname), ())
-        encodings = [_ENCODINGS.get(python, _Encoding())] if python else _ENCODINGS.values()
+        encodings = [_ENCODINGS.get(python, _ENCODINGS["3.15"])] if python else _ENCODINGS.values()
         found = [
             code
             for code in namesakes
@@ -197,9 +207,7 @@ def _has_body(code: CodeType, family: list[StoredCode], encoding: _Encoding) -> 
     literals = _literals_of(each.co_consts for each in family)
     if {"any", "all"} & {*code.co_names}:  # The compiler inlines these calls of a generator.
         literals |= {"True", "False"}
-    own = [
-        (each, span) for each in dis.get_instructions(code) if (span := _span_of(each.positions))
-    ]
+    own = [(each, span) for each in _instructions_of(code) if (span := _span_of(each.positions))]
     if not arguments:  # Python 3.12 keeps no position for a lambda that returns a constant.
         body = [each for each, _span in own if each.opname != "RETURN_VALUE"]
         constants = [each.argval for each in body if each.opname in _CONSTANT_LOADS]
@@ -207,11 +215,42 @@ def _has_body(code: CodeType, family: list[StoredCode], encoding: _Encoding) -> 
             constants == [each.argval for each in body]
             and _literals_of([*constants, None]) == literals | {"None"}
         )
+    if not _has_same_lookalikes(own, arguments, encoding):
+        return False
     # The versions differ in the end of a generator expression, so the code around it checks that.
-    return (code.co_name == _GENERATOR or _has_same_end(own, arguments)) and all(
+    return (code.co_name == _GENERATOR or _has_same_end(own, arguments, encoding)) and all(
         _is_stored(instruction, arguments.get(span, []), literals, encoding)
         for instruction, span in own
     )
+
+
+def _instructions_of(code: CodeType) -> Iterator[dis.Instruction]:
+    """Yield the instructions of a function and of the classes in it, except the compiler's own."""
+    instructions = [*dis.get_instructions(code)]
+    for instruction, following in pairwise([*instructions, instructions[0]]):
+        if not (following.opname == "STORE_NAME" and _is_special(following.argval)):
+            yield instruction
+    for constant in code.co_consts:
+        if type(constant) is CodeType and not constant.co_flags & inspect.CO_OPTIMIZED:
+            yield from (x for x in _instructions_of(constant) if x.argrepr != "None")
+
+
+def _has_same_lookalikes(
+    own: list[tuple[dis.Instruction, _Span]],
+    arguments: dict[_Span, list[_Argument]],
+    encoding: _Encoding,
+) -> bool:
+    names = dict(zip(encoding.lookalikes, _LOOKALIKES, strict=True))
+    opnames = defaultdict[_Span, set[str]](set)
+    for instruction, span in own:
+        opnames[span] |= {instruction.opname}.intersection(_LOOKALIKES)
+    for span, new in opnames.items():
+        stored = {names[each.opcode] for each in arguments.get(span, ()) if each.opcode in names}
+        # The versions build calls and constant displays in different ways, but not `[]` or `-x`.
+        is_plain = (span[0], span[2] + 2) == (span[1], span[3]) or "UNARY_NEGATIVE" in new
+        if new != stored and (is_plain or (new and stored and not new & stored)):
+            return False
+    return True
 
 
 def _is_function(code: StoredCode) -> bool:
@@ -221,10 +260,12 @@ def _is_function(code: StoredCode) -> bool:
 
 
 def _has_same_end(
-    own: list[tuple[dis.Instruction, _Span]], arguments: dict[_Span, list[_Argument]]
+    own: list[tuple[dis.Instruction, _Span]],
+    arguments: dict[_Span, list[_Argument]],
+    encoding: _Encoding,
 ) -> bool:
     spans = [span for _instruction, span in own]
-    for instruction, span in own:
+    for instruction, span in () if encoding.has_pairs else own:
         if type(names := instruction.argval) is tuple and "_FAST" in instruction.opname:
             # The instruction has only the position of its first variable.
             spans += filter(
@@ -246,7 +287,9 @@ def _arguments_by_span(family: list[StoredCode], moved_by: int) -> dict[_Span, l
         # Any code object can decode the table, whose format is the same from Python 3.11 on.
         table = _span_of.__code__.replace(co_linetable=code.co_linetable, co_firstlineno=first_line)
         units = zip(table.co_positions(), code.co_code[::2], code.co_code[1::2], strict=False)
-        stored = [_Argument(byte, _span_of(at), code, []) for at, op, byte in units if op != _CACHE]
+        stored = [
+            _Argument(byte, op, _span_of(at), code, []) for at, op, byte in units if op != _CACHE
+        ]
         for index, argument in enumerate(stored):
             argument.following.extend(stored[index + 1 : index + 3])
             if argument.span:

@@ -1,4 +1,4 @@
-"""Wrote foreign_functions.pickle: each of Python 3.11 to 3.14 has run this file once.
+"""Wrote foreign_functions.pickle: each of Python 3.11 to 3.15 has run this file once.
 
 The fixture has the arguments of CodeType() for the functions of TEXT, by version. A nested code
 object is a list of its own arguments.

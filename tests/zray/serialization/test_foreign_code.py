@@ -11,14 +11,15 @@ from types import CodeType, FunctionType
 
 import pytest
 
-from tests.zray.serialization.foreign_functions import FIXTURE, TEXT, arguments_of
+from tests.zray.serialization.foreign_functions import FIXTURE, TEXT
 from zray.host import source_finder
 from zray.protocol.code_ids import code_hash
+from zray.protocol.version import PYTHON
 from zray.serialization import code_objects, foreign_code, functions, sources, stored_code
 from zray.serialization.foreign_code import ForeignCodeError
 
 STORED = pickle.loads(FIXTURE.read_bytes())
-STORED["3.99"] = arguments_of(compile(TEXT, "shop.py", "exec"))
+STORED["3.99"] = STORED.pop(PYTHON)  # This makes the code of this Python foreign too.
 each_python = pytest.mark.parametrize("python", STORED)
 NAMES = ["ZERO", "ONE", "EMPTY", "SCALE", "IS_SMALL", "LABEL", "LAST", "ADDERS", "CURRIED"]
 NAMES += ["totals", "countdown"]
@@ -73,6 +74,8 @@ def test_each_function_is_the_one_that_this_python_compiles(python, text):
         ("SCALE", "count - 2", "count - 2 + price"),
         ("SCALE", "count - 2", "count"),
         ("SCALE", "price, count:", "count, price:"),
+        ("EMPTY", "lambda: []", "lambda: {}"),
+        ("EMPTY", "lambda: []", "lambda: ()"),
         ("IS_SMALL", "value < 10", "value > 10"),
         ("LABEL", 'row.real + "a".count', 'row.count + "a".real'),
         ("LABEL", "row.real", "row.imag"),
