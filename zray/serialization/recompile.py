@@ -16,7 +16,7 @@ import dis
 import inspect
 import re
 import warnings
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import pairwise
@@ -39,6 +39,10 @@ _VARIABLE_LOADS = re.compile(r"LOAD_(FAST(?!_AND_CLEAR).*|DEREF)")
 _IMMEDIATE_LOADS = ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 """The argument of these instructions stands for a constant that `co_consts` lacks."""
 _CONSTANT_LOADS = ("LOAD_CONST", *_IMMEDIATE_LOADS)
+_PLAIN_LITERALS = (int, float, str, bytes, tuple)
+"""All versions load a constant of these types with one instruction at its position."""
+_LITERAL_USES = ("RETURN_VALUE", "BUILD_LIST", "LIST_EXTEND")
+"""These instructions may have the position of a literal that is loaded as a whole."""
 _GENERATOR = "<genexpr>"
 _LOOKALIKES = (
     *("BUILD_LIST", "BUILD_MAP", "BUILD_SET", "BUILD_TUPLE", "UNARY_INVERT", "UNARY_NEGATIVE"),
@@ -55,17 +59,17 @@ class _Encoding(NamedTuple):
     """The opcodes of _LOOKALIKES."""
     comparison_shift: int = 5
     attribute_shift: int = 1
-    has_pairs: bool = True
-    """Whether one instruction can load two variables."""
+    pair_loads: tuple[int, ...] = ()
+    """The opcodes that load two variables, with one index in each half of the argument."""
     has_immediates: bool = True
 
 
 _ENCODINGS = {
-    "3.11": _Encoding((103, 105, 104, 102, 15, 11), 0, 0, has_pairs=False, has_immediates=False),
-    "3.12": _Encoding((103, 105, 104, 102, 15, 11), 4, has_pairs=False, has_immediates=False),
-    "3.13": _Encoding((47, 48, 49, 52, 41, 42), has_immediates=False),
-    "3.14": _Encoding((46, 47, 48, 51, 40, 41)),
-    "3.15": _Encoding((44, 45, 46, 49, 38, 39)),
+    "3.11": _Encoding((103, 105, 104, 102, 15, 11), 0, 0, has_immediates=False),
+    "3.12": _Encoding((103, 105, 104, 102, 15, 11), 4, has_immediates=False),
+    "3.13": _Encoding((47, 48, 49, 52, 41, 42), pair_loads=(88,), has_immediates=False),
+    "3.14": _Encoding((46, 47, 48, 51, 40, 41), pair_loads=(87, 89)),
+    "3.15": _Encoding((44, 45, 46, 49, 38, 39), pair_loads=(86, 88)),
 }
 """A later version reads as the last one. Release 0.1 has not recorded its version."""
 
@@ -110,15 +114,13 @@ class _Argument(NamedTuple):
 
     def is_index_of(self, name: str, index: int | None = None) -> bool:
         """Return whether the byte, or else the given part of it, is the index of a variable."""
-        return name in self._variables()[self.byte if index is None else index :: 256]
-
-    def _variables(self) -> list[str]:
         code = self.code
-        return [*dict.fromkeys((*code.co_varnames, *code.co_cellvars)), *code.co_freevars]
+        variables = [*dict.fromkeys((*code.co_varnames, *code.co_cellvars)), *code.co_freevars]
+        return name in variables[self.byte if index is None else index :: 256]
 
-    def may_load(self, names: tuple[str, ...], *, has_pairs: bool) -> bool:
+    def may_load(self, names: tuple[str, ...], encoding: _Encoding) -> bool:
         """Return whether the instruction may load a variable, or begin the load of a pair."""
-        if has_pairs and (len(names) == 2 or self.byte >= len(self._variables())):
+        if self.opcode in encoding.pair_loads:
             return all(map(self.is_index_of, names, divmod(self.byte, 16)))
         return self.is_index_of(names[0]) and all(map(self.span_of_second, names[1:]))
 
@@ -215,13 +217,32 @@ def _has_body(code: CodeType, family: list[StoredCode], encoding: _Encoding) -> 
             constants == [each.argval for each in body]
             and _literals_of([*constants, None]) == literals | {"None"}
         )
-    if not _has_same_lookalikes(own, arguments, encoding):
+    if not own or not _has_same_lookalikes(own, arguments, encoding):
         return False
     # The versions differ in the end of a generator expression, so the code around it checks that.
-    return (code.co_name == _GENERATOR or _has_same_end(own, arguments, encoding)) and all(
-        _is_stored(instruction, arguments.get(span, []), literals, encoding)
-        for instruction, span in own
-    )
+    if code.co_name != _GENERATOR and not _has_same_end(own, arguments, encoding):
+        return False
+    # Python 3.12 and 3.13 load `a, b = 1, 2` as a tuple.
+    tuples = _literals_of(x for each in family for x in each.co_consts if type(x) is tuple)
+    counts = Counter(span for each, span in own if each.opname not in _LITERAL_USES)
+    definitions = {span for each, span in own if each.opname == "MAKE_FUNCTION"}
+    for (instruction, span), (following, _span) in pairwise([*own, own[0]]):
+        stored, operand = arguments.get(span, []), instruction.argval
+        is_constant = instruction.opname in _CONSTANT_LOADS
+        if type(operand) is CodeType:
+            is_same = bool(stored) or operand.co_name != _GENERATOR
+        elif span in definitions:
+            is_same = True  # The versions give a nested function different cells.
+        elif is_constant and counts[span] > 1:  # It is a part, such as one of an f-string.
+            is_same = any(_is_stored(instruction, x, literals, encoding) for x in ([], stored))
+        elif is_constant and not stored and type(operand) in (int, float):
+            # Python 3.12 and 3.13 return a constant with the position of the statement.
+            is_same = repr(operand) in (literals if following.opname == "RETURN_VALUE" else tuples)
+        else:
+            is_same = _is_stored(instruction, stored, literals, encoding)
+        if not is_same:
+            return False
+    return True
 
 
 def _instructions_of(code: CodeType) -> Iterator[dis.Instruction]:
@@ -265,7 +286,7 @@ def _has_same_end(
     encoding: _Encoding,
 ) -> bool:
     spans = [span for _instruction, span in own]
-    for instruction, span in () if encoding.has_pairs else own:
+    for instruction, span in () if encoding.pair_loads else own:
         if type(names := instruction.argval) is tuple and "_FAST" in instruction.opname:
             # The instruction has only the position of its first variable.
             spans += filter(
@@ -321,8 +342,9 @@ def _is_stored(
     raw = {each.byte for each in arguments}
     if opname in _IMMEDIATE_LOADS and encoding.has_immediates and instruction.arg in raw:
         return True
-    if type(operand) is CodeType:
-        return operand.co_name != _GENERATOR or bool(arguments)
+    if opname in _CONSTANT_LOADS and arguments and type(operand) in _PLAIN_LITERALS:
+        stored = (x for each in arguments for x in each.code.co_consts[each.byte :: 256])
+        return repr(operand) in map(repr, stored)
     if opname in _CONSTANT_LOADS:
         return _literals_of([operand]) <= literals
     if opname == "BINARY_OP":  # A subscript had an instruction of its own before Python 3.14.
@@ -333,7 +355,7 @@ def _is_stored(
         return True
     if _VARIABLE_LOADS.fullmatch(opname):
         names: Any = operand if type(operand) is tuple else (operand,)
-        loads = [each.may_load(names, has_pairs=encoding.has_pairs) for each in arguments]
+        loads = [each.may_load(names, encoding) for each in arguments]
         return any(loads) or not loads
     shift = {"LOAD_GLOBAL": 1, "LOAD_ATTR": encoding.attribute_shift, "STORE_ATTR": 0}.get(opname)
     return shift is None or any(

@@ -83,8 +83,10 @@ def test_each_function_is_the_one_that_this_python_compiles(python, text):
         ("LAST", "rows[-1]", "rows[-2]"),
         ("LAST", "rows[-1]", "rows[-1]()"),
         ("CURRIED", "first / second", "first % second"),
+        ("countdown", "0, -1)", "0,  0)"),
         ("totals", "0 < row", "1 < row"),
         ("totals", "row % 2", "row % 3"),
+        ("countdown", "start, 0, -1", "start, -1, 0"),
         ("totals", "row % 2 for row in rows", "row % 2 for row in rows if row"),
         (
             "totals",
