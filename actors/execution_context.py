@@ -46,6 +46,7 @@ class Journaled(Protocol):
     @property
     def parent_id(self) -> bytes:
         """The id of the running call in idempotency keys. It is the same after a restart."""
+        ...
 
     @property
     def call_form(self) -> CallForm | None:
@@ -55,6 +56,7 @@ class Journaled(Protocol):
     @property
     def has_pending(self) -> bool:
         """Whether on_idle() may have to record more answers."""
+        ...
 
     def before_outgoing_call(
         self, route: ActorRoute, method: MethodField, arguments: object, position: int, /
@@ -70,6 +72,7 @@ class Journaled(Protocol):
 
     def may_repeat(self, number: int) -> bool:
         """Return whether a later incarnation could send this call again."""
+        ...
 
     def on_idle(self) -> None:
         """Record the answers that have arrived since the last call."""
@@ -170,7 +173,7 @@ class ExecutionContext(ABC):
         """Import from an upgrade's ScriptModules. Only a worker replaces its job's modules."""
 
     @abstractmethod
-    def load_code(self, code_id: bytes) -> Any:
+    def load_code(self, code_id: bytes, /) -> Any:
         """Return the function or class with this id."""
 
     @abstractmethod
@@ -178,7 +181,7 @@ class ExecutionContext(ABC):
         """Log an exception from user code that has no receiver, and list it among the errors."""
 
     @abstractmethod
-    def expose_resources(self, resources: Mapping[str, int], gpus: list[str]) -> None:
+    def expose_resources(self, resources: Mapping[str, int], gpus: list[str], /) -> None:
         """Make the CPUs and GPUs that a task or actor holds visible to user code."""
 
     @abstractmethod
@@ -186,7 +189,7 @@ class ExecutionContext(ABC):
         """Set `slice_end`, because a serial actor has finished a call and has more."""
 
     @abstractmethod
-    def flush_if_due(self, span: CoalescedSpan | None = None, *, more: bool = False) -> None:
+    def flush_if_due(self, span: CoalescedSpan | None = None, /, *, more: bool = False) -> None:
         """Flush the results after a call if they have waited long enough.
 
         Args:
@@ -199,7 +202,7 @@ class ExecutionContext(ABC):
         """Run the user's atexit functions, if the process is really exiting."""
 
     @abstractmethod
-    def propagates(self, error: BaseException) -> bool:
+    def propagates(self, error: BaseException, /) -> bool:
         """Return whether a method's non-Exception error is meant for the whole process."""
 
     @abstractmethod

@@ -15,7 +15,7 @@ import shutil
 import signal
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Generator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -140,7 +140,7 @@ def _has_failed(node: Node) -> bool:
 
 
 @contextlib.contextmanager
-def _observed_by_tests(node: Node) -> Iterator[None]:
+def _observed_by_tests(node: Node) -> Generator[None]:
     """Tell the test suite, if it has started this node, of the start and of a broken invariant."""
     path = os.environ.get(_TESTS_VARIABLE)
     if path is None:

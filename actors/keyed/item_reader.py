@@ -99,7 +99,7 @@ class ItemReader:
             items: Any = each.items() if isinstance(each, StoredDict) else each
             ends = islice(items, _SAMPLED_ITEMS), islice(reversed(items), _SAMPLED_ITEMS)
             with suppress(errors.DurabilityError):  # The old code has lost that item too.
-                [*chain(*ends)]
+                list(chain(*ends))
 
 
 def bytes_of(cell: Cell) -> bytes:

@@ -56,7 +56,7 @@ class Shard(HasStore):
             self._count, self._rows, self._live = state
 
     def __zray_start__(self) -> None:
-        self.store = self._open_store()
+        self.store = self._open_store()  # pyright: ignore[reportIncompatibleVariableOverride]
 
     def _open_store(self, *, must_exist: bool = False) -> ShardStore:
         return ShardStore(self.instance_class, self._rows, self._live, must_exist=must_exist)

@@ -259,7 +259,7 @@ class TurnWaits:
         """Return the calls that have not reached the mailboxes of their keys."""
         return [*self._instance.mailbox.inbox.copy(), *self._context.queue.calls()]
 
-    def _has_other_work(self, waiting: Container[bytes]) -> bool:
+    def _has_other_work(self, waiting: Container[bytes | None]) -> bool:
         """Return whether any but these keys have something to do."""
         keys = [*self._queue.ready.copy(), *self._queue.timed.copy(), *self._fibers.gated.copy()]
         keys += (turn.key for turn in self._queue.turns.copy())

@@ -46,14 +46,17 @@ class CallValues(Protocol):
         self, data: bytes, writable: bool = False
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return (args, kwargs)."""
+        ...
 
     def make_outcome(
         self, value: Any, client: bytes, number: int, method: MethodField = ""
     ) -> bytes:
         """Encode a result for `client` as its object `number`."""
+        ...
 
     def make_error(self, error: BaseException, where: str) -> bytes:
         """Encode an exception from user code as an outcome."""
+        ...
 
 
 class CallExecutor:

@@ -62,7 +62,8 @@ class _Loop(asyncio.SelectorEventLoop):
     ) -> Any:
         """Let the thread of a step see its id."""
         if current_task.step() and (executor is None or isinstance(executor, ThreadPoolExecutor)):
-            return super().run_in_executor(executor, contextvars.copy_context().run, func, *args)
+            run: Any = contextvars.copy_context().run
+            return super().run_in_executor(executor, run, func, *args)
         return super().run_in_executor(executor, func, *args)
 
 

@@ -271,7 +271,7 @@ class Attempts:
         self._positions[name] = position + 1
         return sequence[position]
 
-    def _new_value(self, source: Callable[[], Any]) -> Any:
+    def _new_value(self, source: Callable[[], Any] | SteadyClock) -> Any:
         if type(source) is not SteadyClock:
             return source()
         if source.name not in self._offsets:

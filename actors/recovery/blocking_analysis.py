@@ -165,9 +165,8 @@ class BlockingAnalysis:
     def _blob_of(self, object_id: ObjectId | None, data: Any) -> bytes | memoryview:
         if type(data) is bytes and data[0] in outcome.VALUES:
             return data
-        stored = (
-            StoredValues(object_id or b"", data) if type(data) is bytes else StoredValues(*data)
-        )
+        fields: Any = (object_id or b"", data) if type(data) is bytes else data
+        stored = StoredValues(*fields)
         if (view := self._read_held(stored.object_id)) is None:
             raise _MayBlockError
         return view[stored.start :]

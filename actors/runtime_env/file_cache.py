@@ -10,7 +10,7 @@ import glob
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any
 
 from zray.host.node_directory import UNPACKED_FILES
@@ -63,7 +63,7 @@ def _unpack(target: str, read: Callable[[], Iterable[Any]]) -> None:
 
 
 @contextlib.contextmanager
-def building(target: str) -> Iterator[None]:
+def building(target: str) -> Generator[None]:
     """Hold the mutex of the processes that build a cached directory.
 
     The directory's own lock cannot serve: a process that upgrades it would wait for as long as any

@@ -10,7 +10,7 @@ import signal
 import stat
 import sys
 import warnings
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -133,7 +133,7 @@ class Generators:
         self._numpy: list[Any] = []
 
     @contextlib.contextmanager
-    def recording(self) -> Iterator[None]:
+    def recording(self) -> Generator[None]:
         """Record the generators that take their seed from the operating system in this block."""
         from numpy.random import BitGenerator
 

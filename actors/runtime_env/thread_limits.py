@@ -8,7 +8,7 @@ import contextlib
 import ctypes
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from functools import lru_cache
 
 from zray.protocol.units import RESOURCE_UNITS
@@ -27,7 +27,7 @@ _SETTERS = {
 
 
 @contextlib.contextmanager
-def one_thread() -> Iterator[None]:
+def one_thread() -> Generator[None]:
     """Make the libraries that are imported in this block load with one thread.
 
     They then start no threads before a fork. Most workers need not change the count either, which

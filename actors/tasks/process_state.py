@@ -7,7 +7,6 @@ nothing. Changes made by importing a task's code, or by an actor, are kept.
 """
 
 import contextlib
-import copy
 import fcntl
 import functools
 import os
@@ -16,6 +15,7 @@ import signal
 import socket
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TextIO
@@ -130,9 +130,10 @@ class ProcessState:
     def _before_close(self, descriptor: int) -> None:
         self._save_descriptors(descriptor, descriptor + 1)
         # multiprocessing closes a pipe whenever it starts its fork server or a child of that.
-        server = getattr(sys.modules.get("multiprocessing.forkserver"), "_forkserver", None)
+        module = sys.modules.get("multiprocessing.forkserver")
+        server = getattr(module, "_forkserver", None)
         if server is not None and interpreter.is_known and server._forkserver_authkey:
-            self._record("the fork server", functools.partial(_retire_fork_server, server))
+            self._record("the fork server", functools.partial(_retire_fork_server, module))
 
     def _save_descriptors(self, low: int, high: int) -> None:
         for descriptor in range(max(low, 0), min(high, 3)):
@@ -172,19 +173,28 @@ def standard_stream(descriptor: int) -> TextIO:
     )
 
 
-def _retire_fork_server(server: Any) -> None:
+def _retire_fork_server(module: Any) -> None:
     """Make multiprocessing start a new fork server, whose children get the next task's settings.
 
-    The old server exits after its last child, so a pool that a task has kept goes on working.
+    The thread of a pool that a task has kept may be using the old ForkServer, so that object stays
+    intact until nothing refers to it. Its server then exits after its last child.
     """
-    with server._lock:
-        retired = copy.copy(server)
-        server._forkserver_pid = server._forkserver_alive_fd = None
-        server._forkserver_address = server._forkserver_authkey = None
+    retired = module._forkserver
+    module._forkserver = fresh = type(retired)()
+    vars(fresh).update({name: each for name, each in vars(retired).items() if "preload" in name})
+    for name, each in [*vars(module).items()]:
+        if getattr(each, "__self__", None) is retired:
+            setattr(module, name, getattr(fresh, name))
+    weakref.finalize(retired, _stop_fork_server, vars(retired)).atexit = False
+
+
+def _stop_fork_server(attributes: dict[str, Any]) -> None:
+    server = sys.modules["multiprocessing.forkserver"].ForkServer()
+    vars(server).update(attributes)
 
     def stop() -> None:
         with contextlib.suppress(ChildProcessError):  # A task's os.wait() has reaped the server.
-            retired._stop_unlocked()
+            server._stop_unlocked()
 
     threading.Thread(target=stop, name="zray-fork-server", daemon=True).start()
 

@@ -68,7 +68,7 @@ class _Debugger(Pdb):
                 self.clear_all_breaks()
                 self.set_continue()
 
-    def do_EOF(self, _argument: str) -> bool:
+    def do_EOF(self, arg: str) -> bool:
         """Continue without breakpoints, because the client has detached."""
         self.clear_all_breaks()
         self.set_continue()

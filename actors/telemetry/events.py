@@ -10,8 +10,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-import msgpack
-
 from zray.client.core_worker import CoreWorker
 from zray.protocol import knobs, messages
 from zray.protocol.events import OTHER
@@ -23,6 +21,7 @@ from zray.protocol.limits import (
     FUNCTIONS_COUNTED_MAX,
     USAGE_ROWS_MAX,
 )
+from zray.protocol.packing import packb
 from zray.protocol.rows import ErrorRow, TaskStats, Usage
 
 from .resource_usage import UsageMonitor
@@ -263,7 +262,7 @@ class EventReporter:
 
     def _pack(self, rows: list[Row], offset: float) -> bytes:
         worker, pid = self._worker, self._pid
-        packed: bytes = msgpack.packb(
+        packed = packb(
             [
                 (
                     kind,

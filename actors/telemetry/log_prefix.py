@@ -9,7 +9,7 @@ import contextlib
 import io
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator
 from typing import Any
 
 from zray.host.stdlib_patches import patch
@@ -45,7 +45,7 @@ def finish_lines() -> None:
 
 
 @contextlib.contextmanager
-def silent() -> Iterator[None]:
+def silent() -> Generator[None]:
     """Suppress this thread's output."""
     thread = threading.get_ident()
     _silent.append(thread)

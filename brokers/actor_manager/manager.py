@@ -351,7 +351,8 @@ class Actor:
         match self.spec.where:
             case [_strategy, _node, _soft, _selector, [bytes(group_id), *_], *_]:
                 return group_id
-        return b""
+            case _:
+                return b""
 
     def backoff_left_s(self, now: float) -> float | None:
         """Return the time until the next incarnation may start, or None if it need not wait."""

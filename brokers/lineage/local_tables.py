@@ -13,7 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import msgpack
 from msgspec.structs import replace
 
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
@@ -21,6 +20,7 @@ from zray.protocol import knobs
 from zray.protocol.arguments import references_in_row
 from zray.protocol.ids import object_id
 from zray.protocol.limits import EVENTS_BATCH_MAX, EVENTS_MAX, LINEAGE_BYTES_MAX
+from zray.protocol.packing import packb, unpackb
 from zray.protocol.rows import Batch, Report, TaskStats
 from zray.protocol.specs import ActorSpec
 from zray.protocol.version import own_release
@@ -287,13 +287,13 @@ class LocalTables:
 
     def _add_dead_ids(self, actors: list[bytes]) -> None:
         for start in range(0, len(actors), _DEAD_IDS_PER_GROUP):
-            self._dead_ids.append(msgpack.packb(actors[start : start + _DEAD_IDS_PER_GROUP]))
+            self._dead_ids.append(packb(actors[start : start + _DEAD_IDS_PER_GROUP]))
         self._dead_ids_len += len(actors)
 
     def _prune_dead(self) -> None:
         """Delete the oldest records of dead actors beyond the limit."""
         while self._dead_ids_len > _DEAD_ACTORS_MAX:
-            oldest: list[bytes] = msgpack.unpackb(self._dead_ids[0])
+            oldest: list[bytes] = unpackb(self._dead_ids[0])
             if self._dead_ids_len - len(oldest) < _DEAD_ACTORS_MAX:
                 return  # A packed group is deleted only as a whole.
             knobs.reached("_DEAD_ACTORS_MAX")
@@ -363,7 +363,7 @@ class LocalTables:
 
     def class_declared(self, job: str, client: bytes, number: int, spec: Sequence[Any]) -> None:
         """Append a task class to the lineage. Later batches refer to it only by its number."""
-        self._append_lineage(job, [msgpack.packb(("class", client, number, spec))])
+        self._append_lineage(job, [packb(("class", client, number, spec))])
 
     def tasks_submitted(
         self,
@@ -389,20 +389,18 @@ class LocalTables:
         for batch, payload in zip(rows, payloads, strict=True):
             row = batch.stored()
             if is_alone and len(payload) >= _LONG_ARGUMENTS_BYTES * batch.count:
-                records.append(
-                    msgpack.packb(("took", client, row, references_in_row(row, payload)))
-                )
+                records.append(packb(("took", client, row, references_in_row(row, payload))))
             else:
-                records.append(msgpack.packb(("tasks", client, row, payload)))
+                records.append(packb(("tasks", client, row, payload)))
         return self._append_lineage(job, records)
 
     def record_origins(self, job: str, client: bytes, notes: bytes, dropped: int) -> None:
         """Append a client's packed notes on the inputs and parents of its calls."""
-        self._append_lineage(job, [msgpack.packb(("origins", client, notes, dropped))])
+        self._append_lineage(job, [packb(("origins", client, notes, dropped))])
 
     def value_shared(self, job: str, object_id: bytes, outcome: bytes) -> None:
         """Append the small value of an object whose reference was shared."""
-        self._append_lineage(job, [msgpack.packb(("value", object_id, outcome))])
+        self._append_lineage(job, [packb(("value", object_id, outcome))])
 
     def read_lineage_record(self, job: str, position: int) -> bytes | None:
         """Return the record of a batch, or None if it is no longer stored."""

@@ -208,7 +208,7 @@ def read_where(fields: Sequence[Any] | None) -> NodeConstraints:
     """
     if fields is None:
         return ANYWHERE
-    padded: Sequence[Any] = (*fields, None, None)
+    padded: list[Any] = [*fields, None, None]
     strategy, node, soft, selector, group, preferred = padded[:6]
     group_id, bundle, _captures = group or (b"", -1, False)
     where = NodeConstraints(

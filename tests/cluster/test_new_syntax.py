@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 
 def run(place, text, *options):
     """Run a version of one script with its own node. No process may print a warning."""
@@ -192,8 +194,52 @@ print(zray.get(zray.remote(options).remote()))
 def test_the_workers_of_an_embedded_node_have_the_options_of_the_interpreter(place):
     names = "utf8=0 thread_inherit_context=1 context_aware_warnings=1 lazy_imports=all"
     options = [f"-X{each}" for each in (*names.split(), "int_max_str_digits=5000")]
-    output = run(place, OPTIONS, *options, "-O", "-Werror")
-    assert output == "(0, 1, 1, 5000, 1, 'all', ['error'])\n"
+    output = run(place, OPTIONS, *options, "-O", "-Werror", "-Wignore:a, b")
+    assert output == "(0, 1, 1, 5000, 1, 'all', ['error', 'ignore:a'])\n"
+
+
+SUBCLASS = """
+import msgspec, zray
+
+class Event(msgspec.Struct, {options}):
+    pass
+
+@zray.remote
+def encode():
+    class Click(Event):
+        page_id: int
+    return msgspec.json.encode(Click(1))
+
+zray.init(num_cpus=1)
+try:
+    zray.get(encode.remote())
+except zray.exceptions.SerializationError as error:
+    print("Define the subclass beside it" in str(error))
+"""
+
+
+@pytest.mark.parametrize("options", ["tag=True", "rename='camel'"])
+def test_a_task_cannot_subclass_a_received_struct_whose_rules_it_lacks(place, options):
+    assert run(place, SUBCLASS.format(options=options)) == "True\n"
+
+
+KEPT_POOL = """
+import multiprocessing, sys, zray
+
+@zray.remote
+def use():
+    if not hasattr(sys, "kept_pool"):
+        sys.kept_pool = multiprocessing.Pool(1, maxtasksperchild=1)
+    return sys.kept_pool.apply_async(abs, (-1,)).get(30)
+
+if __name__ == "__main__":
+    zray.init(num_cpus=1)
+    print(sum(zray.get(use.remote()) for _ in range(20)))
+"""
+
+
+def test_a_kept_pool_replaces_its_workers_while_the_fork_server_is_retired(place):
+    assert run(place, KEPT_POOL) == "20\n"
 
 
 POOLS = """

@@ -8,7 +8,7 @@ form of a URL's query: "?timeout=SECONDS&request_id=ID".
 import math
 import re
 from collections.abc import Iterable, Mapping
-from typing import AnyStr, NamedTuple
+from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from zray.errors import OptionError
@@ -84,7 +84,7 @@ def split_key(target: str) -> tuple[str, str, str | None]:
     return (name, method, key[:-1]) if bracket and key.endswith("]") else (actor, method, None)
 
 
-def excerpt[AnyStr: (bytes, str)](text: AnyStr) -> AnyStr:
+def excerpt[Text: (bytes, str)](text: Text) -> Text:
     """Return a client's text for an error or a log line, with an ellipsis if it is too long."""
     if len(text) <= _EXCERPT_LEN_MAX:
         return text

@@ -126,7 +126,7 @@ class JobSupervisor:
         inherited = psutil.Process(read_report(directory)["pid"]).environ()
         started_in = inherited.get("PWD", "")
         cwd = started_in if not spec.working_dir and os.path.isdir(started_in) else os.getcwd()
-        archives = list(spec.other_env.get("py_modules", ()))
+        archives: list[str] = list(spec.other_env.get("py_modules", ()))
         if spec.shell_command and spec.working_dir:
             archives.insert(0, spec.working_dir)
         module_path = unpacked_paths(directory, archives)

@@ -7,6 +7,7 @@ the brokers or actors packages. It reports readiness, or an error, in one line o
 import importlib
 import json
 import os
+import re
 import shutil
 import signal
 import site
@@ -115,7 +116,9 @@ def _interpreter_variables() -> dict[str, str]:
     if sys.flags.dont_write_bytecode:
         variables["PYTHONDONTWRITEBYTECODE"] = "1"
     if sys.warnoptions:
-        variables["PYTHONWARNINGS"] = ",".join(sys.warnoptions)
+        # The variable can't hold a comma. A filter's message is a prefix, so it can end before one.
+        filters = (re.sub(r",[^:]*", "", option) for option in sys.warnoptions)
+        variables["PYTHONWARNINGS"] = ",".join(filters)
     return variables
 
 

@@ -79,7 +79,8 @@ def release_in_hello(header: bytes) -> Release | None:
     try:
         version, kind, reserved, details, *_later = unpackb(header, strict_map_key=False)
         if type(version) is int and (kind, reserved) == (_LINK_HELLO, 0):
-            return convert(details["release"], Release)
+            release: Release = convert(details["release"], Release)
+            return release
     except Exception:  # msgpack raises a dozen types for malformed input.
         return None
     return None

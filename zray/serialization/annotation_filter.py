@@ -98,6 +98,8 @@ class AnnotationFilter:
         kind = type(value)
         if kind in _ALWAYS_PICKLED or (issubclass(kind, type) and is_by_reference(value)):
             return True
+        if kind in (GenericAlias, typing.Union):  # These have no state but their parts.
+            return all(map(self._can_pickle, (typing.get_origin(value), *value.__args__)))
         trial, self._trial = self._trial or self._new_trial(), None
         refs = contained_refs.start()  # The real pickle collects the references again.
         try:

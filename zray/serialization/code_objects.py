@@ -90,7 +90,7 @@ def rebuild(
         stored = StoredCode(*parts)._replace(co_filename=filename)
         text = text or (text_id and (_file(text_id, filename) or _fetched(text_id)))
         module = compiled(text, filename, stored.co_flags) if text else None
-        found = module and module.find(foreign_code.family_of(stored), python)
+        found = module.find(foreign_code.family_of(stored), python) if module else None
         if found is None:
             arguments = make, parts, filename, text_id, is_main, python
             message = foreign_code.refusal_of(stored, python, text_id, text)

@@ -75,7 +75,7 @@ def reduce_url(value: Any) -> Any:
 
     The __getstate__ of such a result raises TypeError in Python 3.15.1.
     """
-    kind = type(value)
+    kind: Any = type(value)
     is_url = getattr(kind.__getstate__, "__module__", None) == "urllib.parse"
     if is_url and object.__getstate__(value) is None and kind.__reduce__ is object.__reduce__:
         return vars(copyreg)["__newobj__"], (kind, *value)

@@ -24,7 +24,8 @@ def replace_placeholders(cls: type, attributes: dict[str, Any]) -> None:
         twin = _twin_of_dataclass(cls, attributes, stale.get("__init__"))
     elif stale and "_fields" in attributes:
         defaults = attributes["_field_defaults"].values()
-        twin = collections.namedtuple("_", attributes["_fields"], rename=True, defaults=defaults)  # type: ignore[misc]
+        make: Any = collections.namedtuple
+        twin = make("_", attributes["_fields"], rename=True, defaults=defaults)
     else:
         return
     for name in stale.keys() & vars(twin).keys():

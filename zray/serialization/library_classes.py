@@ -8,9 +8,11 @@ completes some models only at their first use, and the receiver lacks the script
 import logging
 import sys
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
+
+from zray.errors import SerializationError
 
 from .annotations import annotations_of
 
@@ -82,7 +84,21 @@ def make_struct(
     namespace["__annotations__"] = dict.fromkeys(fields, Any)
     if has_post_init:  # msgspec keeps the hook that the class has at its creation.
         namespace["__post_init__"] = lambda struct: type(struct).__post_init__(struct)
-    cls = metaclass(name, bases, namespace, **options)
+    # msgspec has no public record of the rules that have given a Struct its names.
+    tag, unused = options["tag"], [name]
+
+    def refuse(_name: str) -> NoReturn:
+        raise SerializationError(
+            f"a subclass of {name} can't inherit its rules for tags and field names in this"
+            " process, which has received that Struct. Define the subclass beside it, or both"
+            " in a module"
+        )
+
+    def tag_of(subclass: str) -> Any:
+        return tag if unused and unused.pop() else refuse(subclass)
+
+    rules = {"rename": refuse, "tag": tag is not False and tag_of}
+    cls = metaclass(name, bases, namespace, **options | rules)
     del cls.__annotations__
     if has_post_init:
         del cls.__post_init__

@@ -39,10 +39,8 @@ _VARIABLE_LOADS = re.compile(r"LOAD_(FAST(?!_AND_CLEAR).*|DEREF)")
 _IMMEDIATE_LOADS = ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 """The argument of these instructions stands for a constant that `co_consts` lacks."""
 _CONSTANT_LOADS = ("LOAD_CONST", *_IMMEDIATE_LOADS)
-_PLAIN_LITERALS = (int, float, str, bytes, tuple)
+_PLAIN_LITERALS = (int, float, str, bytes)
 """All versions load a constant of these types with one instruction at its position."""
-_LITERAL_USES = ("RETURN_VALUE", "BUILD_LIST", "LIST_EXTEND")
-"""These instructions may have the position of a literal that is loaded as a whole."""
 _GENERATOR = "<genexpr>"
 _LOOKALIKES = (
     *("BUILD_LIST", "BUILD_MAP", "BUILD_SET", "BUILD_TUPLE", "UNARY_INVERT", "UNARY_NEGATIVE"),
@@ -107,25 +105,18 @@ class _Argument(NamedTuple):
 
     byte: int
     opcode: int
-    span: _Span
     code: StoredCode
-    following: list[_Argument]
-    """The next two. One of them has the second variable if this Python loads a pair."""
 
-    def is_index_of(self, name: str, index: int | None = None) -> bool:
-        """Return whether the byte, or else the given part of it, is the index of a variable."""
-        code = self.code
-        variables = [*dict.fromkeys((*code.co_varnames, *code.co_cellvars)), *code.co_freevars]
-        return name in variables[self.byte if index is None else index :: 256]
+    def constants(self) -> tuple[Any, ...]:
+        """Return the constants of which the byte may be the index."""
+        return self.code.co_consts[self.byte :: 256]
 
     def may_load(self, names: tuple[str, ...], encoding: _Encoding) -> bool:
         """Return whether the instruction may load a variable, or begin the load of a pair."""
-        if self.opcode in encoding.pair_loads:
-            return all(map(self.is_index_of, names, divmod(self.byte, 16)))
-        return self.is_index_of(names[0]) and all(map(self.span_of_second, names[1:]))
-
-    def span_of_second(self, name: str) -> _Span:
-        return next((each.span for each in self.following if each.is_index_of(name)), ())
+        code = self.code
+        variables = [*dict.fromkeys((*code.co_varnames, *code.co_cellvars)), *code.co_freevars]
+        indices = divmod(self.byte, 16) if self.opcode in encoding.pair_loads else (self.byte,)
+        return all(name in variables[at::256] for name, at in zip(names, indices, strict=False))
 
 
 class CompiledText:
@@ -134,7 +125,13 @@ class CompiledText:
     def __init__(self, text: str, filename: str, flags: int) -> None:
         flags |= ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
         with warnings.catch_warnings(action="ignore"):  # The user may have edited it long ago.
-            self.codes = [*nested_in(compile(text, filename, "exec", flags, dont_inherit=True))]
+            tree = ast.parse(text, filename)
+            self.codes = [*nested_in(compile(tree, filename, "exec", flags, dont_inherit=True))]
+        self._names: dict[_Span, str] = {
+            (node.lineno, node.end_lineno, node.col_offset, node.end_col_offset): node.id
+            for node in ast.walk(tree)
+            if type(node) is ast.Name
+        }
         self._by_name = defaultdict[str, list[CodeType]](list)
         for code in self.codes:
             self._by_name[_VERSION_SCOPES.sub("", code.co_qualname)].append(code)
@@ -154,7 +151,7 @@ class CompiledText:
             code
             for code in namesakes
             if _signature_of(code) == _signature_of(stored)
-            if any(_has_body(code, family, encoding) for encoding in encodings)
+            if any(_has_body(code, family, encoding, self._names) for encoding in encodings)
         ]
         found = [code for code in found if code.co_firstlineno == stored.co_firstlineno] or found
         bodies = {code.replace(co_firstlineno=1, co_linetable=b"") for code in found}
@@ -202,14 +199,21 @@ def _is_special(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
 
 
-def _has_body(code: CodeType, family: list[StoredCode], encoding: _Encoding) -> bool:
+def _has_body(
+    code: CodeType, family: list[StoredCode], encoding: _Encoding, names: dict[_Span, str]
+) -> bool:
     if _names_of([code]) != _names_of(family) or any(map(_is_function, family[1:])):
         return False
     arguments = _arguments_by_span(family, code.co_firstlineno - family[0].co_firstlineno)
     literals = _literals_of(each.co_consts for each in family)
     if {"any", "all"} & {*code.co_names}:  # The compiler inlines these calls of a generator.
         literals |= {"True", "False"}
-    own = [(each, span) for each in _instructions_of(code) if (span := _span_of(each.positions))]
+    matched = {id(nested) for each in family for nested in nested_in(each)}
+    own = [
+        (each, span)
+        for each in _instructions_of(code, matched)
+        if (span := _span_of(each.positions))
+    ]
     if not arguments:  # Python 3.12 keeps no position for a lambda that returns a constant.
         body = [each for each, _span in own if each.opname != "RETURN_VALUE"]
         constants = [each.argval for each in body if each.opname in _CONSTANT_LOADS]
@@ -219,12 +223,30 @@ def _has_body(code: CodeType, family: list[StoredCode], encoding: _Encoding) -> 
         )
     if not own or not _has_same_lookalikes(own, arguments, encoding):
         return False
+    # An instruction that loads two variables has only the position of the first.
+    spans = {span for _instruction, span in own}
+    seconds = {each.argval[1] for each, _span in own if each.opname.count("_FAST") == 2}
+    lost = {span: names[span] for span in arguments.keys() - spans if names.get(span) in seconds}
+    for span, name in lost.items():
+        if not any(each.may_load((name,), encoding) for each in arguments[span]):
+            return False
     # The versions differ in the end of a generator expression, so the code around it checks that.
-    if code.co_name != _GENERATOR and not _has_same_end(own, arguments, encoding):
+    ends = [max(map(itemgetter(1, 3), each)) for each in ({*spans, *lost}, arguments)]
+    if code.co_name != _GENERATOR and ends[0] != ends[1]:
         return False
+    return _has_same_operands(own, family, arguments, literals, encoding)
+
+
+def _has_same_operands(
+    own: list[tuple[dis.Instruction, _Span]],
+    family: list[StoredCode],
+    arguments: dict[_Span, list[_Argument]],
+    literals: set[str],
+    encoding: _Encoding,
+) -> bool:
     # Python 3.12 and 3.13 load `a, b = 1, 2` as a tuple.
     tuples = _literals_of(x for each in family for x in each.co_consts if type(x) is tuple)
-    counts = Counter(span for each, span in own if each.opname not in _LITERAL_USES)
+    counts = Counter(span for each, span in own if each.opname != "RETURN_VALUE")
     definitions = {span for each, span in own if each.opname == "MAKE_FUNCTION"}
     for (instruction, span), (following, _span) in pairwise([*own, own[0]]):
         stored, operand = arguments.get(span, []), instruction.argval
@@ -233,6 +255,8 @@ def _has_body(code: CodeType, family: list[StoredCode], encoding: _Encoding) -> 
             is_same = bool(stored) or operand.co_name != _GENERATOR
         elif span in definitions:
             is_same = True  # The versions give a nested function different cells.
+        elif is_constant and type(operand) in (tuple, slice) and (alike := _alike(operand, stored)):
+            is_same = repr(operand) in alike
         elif is_constant and counts[span] > 1:  # It is a part, such as one of an f-string.
             is_same = any(_is_stored(instruction, x, literals, encoding) for x in ([], stored))
         elif is_constant and not stored and type(operand) in (int, float):
@@ -245,15 +269,21 @@ def _has_body(code: CodeType, family: list[StoredCode], encoding: _Encoding) -> 
     return True
 
 
-def _instructions_of(code: CodeType) -> Iterator[dis.Instruction]:
-    """Yield the instructions of a function and of the classes in it, except the compiler's own."""
+def _alike(operand: Any, arguments: list[_Argument]) -> list[str]:
+    """Return the repr() of the stored constants at a position that have the type of an operand."""
+    return [repr(x) for each in arguments for x in each.constants() if type(x) is type(operand)]
+
+
+def _instructions_of(code: CodeType, matched: set[int]) -> Iterator[dis.Instruction]:
+    """Yield the instructions of a function and of its unmatched classes, but not the compiler's."""
     instructions = [*dis.get_instructions(code)]
     for instruction, following in pairwise([*instructions, instructions[0]]):
         if not (following.opname == "STORE_NAME" and _is_special(following.argval)):
             yield instruction
-    for constant in code.co_consts:
-        if type(constant) is CodeType and not constant.co_flags & inspect.CO_OPTIMIZED:
-            yield from (x for x in _instructions_of(constant) if x.argrepr != "None")
+    for nested in code.co_consts:
+        is_class = type(nested) is CodeType and not nested.co_flags & inspect.CO_OPTIMIZED
+        if is_class and id(nested) not in matched:
+            yield from (x for x in _instructions_of(nested, matched) if x.argrepr != "None")
 
 
 def _has_same_lookalikes(
@@ -265,11 +295,14 @@ def _has_same_lookalikes(
     opnames = defaultdict[_Span, set[str]](set)
     for instruction, span in own:
         opnames[span] |= {instruction.opname}.intersection(_LOOKALIKES)
+    loops = {span for instruction, span in own if instruction.opname == "GET_ITER"}
     for span, new in opnames.items():
         stored = {names[each.opcode] for each in arguments.get(span, ()) if each.opcode in names}
-        # The versions build calls and constant displays in different ways, but not `[]` or `-x`.
+        # The versions build calls, iterables and constants in different ways, but not `[]` or `-x`.
         is_plain = (span[0], span[2] + 2) == (span[1], span[3]) or "UNARY_NEGATIVE" in new
-        if new != stored and (is_plain or (new and stored and not new & stored)):
+        if new != stored and (
+            is_plain or (new and stored and not new & stored and span not in loops)
+        ):
             return False
     return True
 
@@ -278,22 +311,6 @@ def _is_function(code: StoredCode) -> bool:
     """Return False for the body of a class, and for a scope that only some versions have."""
     is_own_scope = code.co_name == "__annotate__" or _VERSION_SCOPES.match(f"{code.co_name}.")
     return bool(code.co_flags & inspect.CO_OPTIMIZED) and not is_own_scope
-
-
-def _has_same_end(
-    own: list[tuple[dis.Instruction, _Span]],
-    arguments: dict[_Span, list[_Argument]],
-    encoding: _Encoding,
-) -> bool:
-    spans = [span for _instruction, span in own]
-    for instruction, span in () if encoding.pair_loads else own:
-        if type(names := instruction.argval) is tuple and "_FAST" in instruction.opname:
-            # The instruction has only the position of its first variable.
-            spans += filter(
-                None, (each.span_of_second(names[1]) for each in arguments.get(span, ()))
-            )
-    end_of = itemgetter(1, 3)
-    return max(map(end_of, spans), default=None) == max(map(end_of, arguments))
 
 
 def _span_of(positions: Any) -> _Span:
@@ -308,13 +325,9 @@ def _arguments_by_span(family: list[StoredCode], moved_by: int) -> dict[_Span, l
         # Any code object can decode the table, whose format is the same from Python 3.11 on.
         table = _span_of.__code__.replace(co_linetable=code.co_linetable, co_firstlineno=first_line)
         units = zip(table.co_positions(), code.co_code[::2], code.co_code[1::2], strict=False)
-        stored = [
-            _Argument(byte, op, _span_of(at), code, []) for at, op, byte in units if op != _CACHE
-        ]
-        for index, argument in enumerate(stored):
-            argument.following.extend(stored[index + 1 : index + 3])
-            if argument.span:
-                found.setdefault(argument.span, []).append(argument)
+        for positions, opcode, byte in units:
+            if opcode != _CACHE and (span := _span_of(positions)):
+                found.setdefault(span, []).append(_Argument(byte, opcode, code))
     return found
 
 
@@ -343,8 +356,7 @@ def _is_stored(
     if opname in _IMMEDIATE_LOADS and encoding.has_immediates and instruction.arg in raw:
         return True
     if opname in _CONSTANT_LOADS and arguments and type(operand) in _PLAIN_LITERALS:
-        stored = (x for each in arguments for x in each.code.co_consts[each.byte :: 256])
-        return repr(operand) in map(repr, stored)
+        return repr(operand) in _alike(operand, arguments)
     if opname in _CONSTANT_LOADS:
         return _literals_of([operand]) <= literals
     if opname == "BINARY_OP":  # A subscript had an instruction of its own before Python 3.14.

@@ -17,6 +17,8 @@ LABEL = lambda row: row.real + "a".count("a")
 LAST = lambda rows: rows[-1]
 ADDERS = [lambda value, by=by: value + by for by in (1, 2)]
 CURRIED = lambda first: lambda second: first / second
+JOINED = lambda out, _key, rows: max(out if out else 0, rows) + [row for row in [out, rows]]
+RANGED = lambda x: (x * 2 + 3, {"low": 1, "high": 9}, [0, 0, 1], dict(one=x, two=x))
 
 def totals(rows: list, *, limit=60 * 60):
     '''The docstring is

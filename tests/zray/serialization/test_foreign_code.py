@@ -22,7 +22,7 @@ STORED = pickle.loads(FIXTURE.read_bytes())
 STORED["3.99"] = STORED.pop(PYTHON)  # This makes the code of this Python foreign too.
 each_python = pytest.mark.parametrize("python", STORED)
 NAMES = ["ZERO", "ONE", "EMPTY", "SCALE", "IS_SMALL", "LABEL", "LAST", "ADDERS", "CURRIED"]
-NAMES += ["totals", "countdown"]
+NAMES += ["JOINED", "RANGED", "totals", "countdown"]
 """The functions of the text, in the order of their code objects."""
 CONSTANTS = 7
 
@@ -84,6 +84,10 @@ def test_each_function_is_the_one_that_this_python_compiles(python, text):
         ("LAST", "rows[-1]", "rows[-1]()"),
         ("CURRIED", "first / second", "first % second"),
         ("countdown", "0, -1)", "0,  0)"),
+        ("RANGED", "x * 2 + 3", "x * 3 + 2"),
+        ("RANGED", '1, "high": 9', '9, "high": 1'),
+        ("RANGED", "[0, 0, 1]", "[0, 1, 1]"),
+        ("RANGED", "one=x, two=x", "two=x, one=x"),
         ("totals", "0 < row", "1 < row"),
         ("totals", "row % 2", "row % 3"),
         ("countdown", "start, 0, -1", "start, -1, 0"),
