@@ -34,7 +34,7 @@ class ItemReader:
         """For a read-only method, the log of each collection and the number of its snapshot."""
         self.collections: list[StoredCollection] = []
 
-    @cached_property
+    @property
     def label(self) -> str:
         return self.store.label(self.packed)
 

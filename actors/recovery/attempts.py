@@ -271,8 +271,8 @@ class Attempts:
         self._positions[name] = position + 1
         return sequence[position]
 
-    def _new_value(self, source: Callable[[], Any] | SteadyClock) -> Any:
-        if type(source) is not SteadyClock:
+    def _new_value(self, source: Callable[[], Any]) -> Any:
+        if not isinstance(source, SteadyClock):
             return source()
         if source.name not in self._offsets:
             self._offsets[source.name] = self._offset_of(source)
