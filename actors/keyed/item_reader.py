@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.protocol import knobs
 from zray.serialization.content_hash import ContentHasher
-from zray.serialization.foreign_code import ForeignCodeError
 from zray.stored_collections import Cell, StoredCollection, StoredDict, loading
 
 from .database import ITEM, slot_of
@@ -47,9 +46,9 @@ class ItemReader:
         token = loading.set(self)
         try:
             return self.store.codec.decode(state)
-        except ForeignCodeError as error:
+        except errors.SerializationError as error:
             text = f"the stored state of {self.label} can't be loaded: {error}"
-            raise errors.SerializationError(text) from None
+            raise errors.SerializationError(text) from error.__cause__
         finally:
             loading.reset(token)
 
@@ -78,7 +77,7 @@ class ItemReader:
         try:
             return self.store.codec.load_item(data)
         except Exception as error:  # A KeyError or an IndexError would pass for a missing item.
-            reason = error if isinstance(error, ForeignCodeError) else repr(error)
+            reason = error if isinstance(error, errors.SerializationError) else repr(error)
             text = f"an item of a stored collection of {self.label} can't be loaded: {reason}"
             raise errors.SerializationError(text) from error
 

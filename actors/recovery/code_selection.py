@@ -18,7 +18,7 @@ from zray.journal.journal_reader import JournalContents
 from zray.protocol.method_names import name_of
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import NEW, REPLAY
-from zray.serialization import functions, sources
+from zray.serialization import code_objects, functions, sources
 from zray.serialization.module_sources import SCRIPT, imported, script_source
 from zray.serialization.source_records import stored_sources
 
@@ -93,7 +93,9 @@ class CodeSelection:
             self.is_changed = changes.is_upgraded = True
             has_same_values = origin.captured in (0, version.captured)
             has_source = self._script is not None  # A notebook has none.
-            self._is_edited = bool(is_edited) or not (has_same_values and has_source)
+            # The hashes of a call's arguments cover the bytecode of its lambdas.
+            is_foreign = code_objects.has_foreign_code(self._contents.code[origin.class_id])
+            self._is_edited = bool(is_edited) or is_foreign or not (has_same_values and has_source)
             return version
         if is_edited:
             raise Reload(changes.to(REPLAY, self._modules))

@@ -16,7 +16,7 @@ from tests.house.sources import PACKAGES, Source, python_files, report
 LAYERS: tuple[tuple[str, ...], ...] = (
     ("zray.protocol.knobs", "zray.host.interpreter"),
     ("zray.host.syscalls", "zray.host.operating_system", "zray.host.stdlib_patches"),
-    ("zray.compat", "zray.compat.moved_modules", "zray.compat.removed_names"),
+    ("zray.compat", "zray.compat.moved_modules"),
     (
         "zray.errors",
         "zray.serialization.exception_fields",

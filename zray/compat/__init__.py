@@ -8,5 +8,4 @@ legacy_arguments.py   the argument formats of release 0.1
 legacy_checkpoint.py  the states and checksums in the journals of release 0.1
 legacy_calls.py       the calls to keys in the journals of release 0.2
 legacy_outputs.py     the checksums of calls and items in the journals of releases 0.3 and 0.4
-removed_names.py      the classes that the standard library of an older Python has had
 """

@@ -32,8 +32,10 @@ Code that is pickled by value:
     code_objects.py       pickles a code object with the hash of its source text
     sources.py            reads source text, and shows it in the tracebacks of workers
     recompile.py          finds the code of another Python in its source text
+    stored_operands.py    reads the names, constants and operators of that code
     foreign_code.py       the placeholders and the error for such code without a text
-    generated_methods.py  generates the methods of dataclasses and named tuples again
+    generated_methods.py  generates the methods of dataclasses and the like again
+    older_pickles.py      loads the values of an older standard library
     sys_path.py           sends entries that were added to sys.path
     main_module.py        lets plain pickle find by-value code in a worker
     child_processes.py    sends by-value code to the multiprocessing children of a worker

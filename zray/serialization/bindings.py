@@ -29,11 +29,10 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet
 
-from zray.compat import removed_names
 from zray.errors import SerializationError
 from zray.host.stdlib_patches import patch
 
-from . import main_module, sources
+from . import main_module, older_pickles, sources
 from .lazy_imports import resolve_imports
 from .snapshots import is_by_reference
 
@@ -147,7 +146,7 @@ class Bindings:
         if self.catalog is None or self._own(name).script or not self.catalog.pickles.get(outer):
             return None
         with using(self, EXACT):
-            found = removed_names.loads(self.catalog.pickles[outer] or b"")
+            found = older_pickles.loads(self.catalog.pickles[outer] or b"")
         self.add(name, found)
         return found
 

@@ -125,6 +125,7 @@ def set_class_state(cls: type[Any], state: tuple[Any, ...]) -> None:
     for name in stale:
         with suppress(AttributeError):  # Another thread has removed it first.
             delattr(cls, name)
+    generated_methods.complete_protocol(cls, attributes)
     if foreign_code.placeholders:
         generated_methods.replace_placeholders(cls, attributes)
     setter(cls, (attributes, slots))

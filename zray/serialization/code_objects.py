@@ -2,11 +2,13 @@
 
 The text is stored once: in the GCS, and in each journal that needs it (stored_code.py). A code
 object keeps its text for life. A stored lambda therefore still names the file as it was when the
-lambda was compiled, even if its actor has since resumed with an edited script.
+lambda was compiled, even if its actor has since resumed with an edited script. Code of another
+Python also keeps its bytecode, so its hash stays the same, and that Python can still load it.
 """
 
 import contextlib
 import os
+import pickle
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -23,6 +25,7 @@ from . import foreign_code, sources, stored_code
 from .generated_methods import GENERATORS
 from .set_literals import with_stable_sets
 from .source_records import texts_of
+from .stored_operands import StoredCode
 
 
 class _Origin(NamedTuple):
@@ -32,23 +35,40 @@ class _Origin(NamedTuple):
     text_id: bytes
     text: bytes
     """b"" if this process lacks the text."""
+    arguments: tuple[Any, ...] = ()
+    """The arguments of rebuild(), if another Python has compiled the code first."""
 
 
 _origins: dict[int, _Origin] = {}
 """By id(code), because code objects from different texts may be equal."""
 
 
-def _remember(code: CodeType, text_id: bytes, text: bytes) -> _Origin:
+def _remember(code: CodeType, text_id: bytes, text: bytes, *arguments: Any) -> _Origin:
     # The callback is no Python function, because one could swallow a Ctrl-C.
-    origin = _Origin(weakref.ref(code, partial(_origins.pop, id(code))), text_id, text)
-    _origins[id(code)] = origin
+    reference = weakref.ref(code, partial(_origins.pop, id(code)))
+    origin = _origins[id(code)] = _Origin(reference, text_id, text, arguments)
     return origin
+
+
+def content_of(code: CodeType) -> tuple[Any, ...]:
+    """Return the bytecode, the names and the constants with which a code object was first hashed.
+
+    Journals have such hashes of the arguments of unfinished calls.
+    """
+    if (origin := _origins.get(id(code))) is None or not origin.arguments:
+        return code.co_code, code.co_names, code.co_consts
+    stored = StoredCode(*origin.arguments[1])
+    return stored.co_code, stored.co_names, stored.co_consts
+
+
+def has_foreign_code(pickled: bytes) -> bool:
+    """Return whether a pickle has code objects, and all are of other versions of Python."""
+    version = pickle.SHORT_BINUNICODE + bytes([len(PYTHON)]) + PYTHON.encode()
+    return stored_code.CODE_LOADER in pickled and version not in pickled
 
 
 def reduce(code: CodeType, reduce_code: Callable[[CodeType], Any]) -> tuple[Any, ...]:
     """Store the text of a code object, and return the arguments of rebuild()."""
-    if (placeholder := foreign_code.placeholders.get(id(code))) is not None:
-        return placeholder.arguments
     filename = code.co_filename
     origin = _origins.get(id(code)) or _remember(code, *sources.read(code))
     text_id = origin.text_id
@@ -56,6 +76,8 @@ def reduce(code: CodeType, reduce_code: Callable[[CodeType], Any]) -> tuple[Any,
         _keep(code, text_id, text)
         if (runtime := sources.current_runtime()) is not None:
             runtime.functions.put(text_id, text)
+    if origin.arguments:
+        return origin.arguments
     make, parts = reduce_code(code)
     if frozenset in map(type, code.co_consts):
         parts = with_stable_sets(parts)
@@ -82,25 +104,44 @@ def rebuild(
     text = text_id and _known_text(text_id)
     if python == PYTHON:
         # Some versions of cloudpickle replace the file name.
-        code = make(*parts).replace(co_filename=filename)
-        codes = [code]
+        _remember(code := make(*parts).replace(co_filename=filename), text_id, text)
     else:  # Bytecode of another version can crash the interpreter.
-        from .recompile import StoredCode, compiled, nested_in
-
-        stored = StoredCode(*parts)._replace(co_filename=filename)
         text = text or (text_id and (_file(text_id, filename) or _fetched(text_id)))
-        module = compiled(text, filename, stored.co_flags) if text else None
-        found = module.find(foreign_code.family_of(stored), python) if module else None
-        if found is None:
-            arguments = make, parts, filename, text_id, is_main, python
-            message = foreign_code.refusal_of(stored, python, text_id, text)
-            return foreign_code.placeholder_for(stored, message, arguments)
-        code, codes = found, [found, *nested_in(found)]
-    for each in codes:
-        _remember(each, text_id, text)
+        code = _recompiled(StoredCode(*parts)._replace(co_filename=filename), python, text_id, text)
+        _remember(code, text_id, text, make, parts, filename, text_id, is_main, python)
     if text:
         _keep(code, text_id, text)
     return code
+
+
+def _recompiled(stored: StoredCode, python: str, text_id: bytes, text: bytes) -> CodeType:
+    """Return a new code object for code of another Python, or a placeholder."""
+    from .recompile import compiled, nested_in
+
+    family = [stored, *_unmatched_in(stored)]
+    module = compiled(text, stored.co_filename, stored.co_flags) if text else None
+    if module is None or (found := module.find(family, python)) is None:
+        return foreign_code.placeholder_for(stored, python, text_id, text)
+    # The nested code objects that are already loaded have their own stored forms.
+    loaded = {nested: nested for code in family for nested in nested_in(code)}
+
+    def with_loaded(code: CodeType) -> CodeType:
+        constants = [
+            (loaded.get(each) or with_loaded(each)) if type(each) is CodeType else each
+            for each in code.co_consts
+        ]
+        _remember(copy := code.replace(co_consts=tuple(constants)), text_id, text)
+        return copy
+
+    return with_loaded(found)
+
+
+def _unmatched_in(stored: StoredCode) -> Iterator[StoredCode]:
+    """Yield the nested code for which some stored code has placeholders."""
+    for constant in stored.co_consts:
+        if type(constant) is CodeType and foreign_code.is_placeholder(constant):
+            yield (nested := StoredCode(*_origins[id(constant)].arguments[1]))
+            yield from _unmatched_in(nested)
 
 
 def _keep(code: CodeType, text_id: bytes, text: bytes) -> None:

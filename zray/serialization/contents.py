@@ -23,7 +23,7 @@ from xxhash import xxh3_64_intdigest
 from zray.errors import ZrayError
 from zray.protocol import knobs
 
-from . import blob, reducers, tensors
+from . import blob, code_objects, reducers, tensors
 from .containers import SETS
 from .device_memory import bytes_at
 from .lazy_imports import resolve_globals
@@ -333,7 +333,7 @@ _STANDARD_FORMS: tuple[tuple[Any, Form], ...] = (
     # Its generator may have changed the value since.
     (blob.EncodedSnapshot, _of_snapshot),
     (Enum, attrgetter("name", "value")),
-    (CodeType, attrgetter("co_code", "co_names", "co_consts")),
+    (CodeType, code_objects.content_of),
     (slice, attrgetter("start", "stop", "step")),
     (ModuleType, attrgetter("__name__")),
     (pickle.PickleBuffer, lambda buffer: xxh3_64_intdigest(buffer.raw())),

@@ -9,6 +9,7 @@ A few objects of libraries are the reverse case: pickle copies them, but each pr
 import builtins
 import copyreg
 import dis
+import itertools
 import logging
 import os
 import sys
@@ -86,6 +87,16 @@ def _reduce_property(descriptor: cached_property[Any]) -> Any:
     return cached_property, (descriptor.func,), {**vars(descriptor)}
 
 
+def _reduce_count(counter: Any) -> Any:
+    """Reduce a counter of ints or floats, which Python itself has pickled before 3.14."""
+    import ast
+
+    try:
+        return itertools.count, ast.literal_eval(repr(counter).removeprefix("count")[:-1] + ",)")
+    except ValueError:
+        raise TypeError(f"cannot pickle {counter!r}") from None
+
+
 def _reduce_weak_table(table: Any) -> Any:
     """Reduce a weak dictionary with its current items. Unreferenced items vanish on arrival."""
     return type(table), (), None, None, iter(list(table.items()))
@@ -121,6 +132,7 @@ def _call(kind: Any, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> An
 
 REDUCERS: dict[type[Any], Callable[[Any], Any]] = {
     cached_property: _reduce_property,
+    itertools.count: _reduce_count,
     weakref.WeakKeyDictionary: _reduce_weak_table,
     weakref.WeakValueDictionary: _reduce_weak_table,
     typing.NewType: _by_value_in_main("__name__", "__supertype__"),

@@ -12,16 +12,16 @@ import weakref
 from collections.abc import Generator
 from functools import partial
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from zray.errors import SerializationError
 from zray.protocol.version import PYTHON
 
 from . import bindings
+from .older_pickles import remedy
+from .stored_operands import StoredCode
 
-if TYPE_CHECKING:
-    from .recompile import StoredCode
-
+_CO_OPTIMIZED = 1
 _PLACEHOLDER = """
 def outer({variables}):
     def placeholder(*args, **kwargs):
@@ -36,54 +36,44 @@ class ForeignCodeError(SerializationError):
 
 
 class Placeholder(NamedTuple):
-    """The record of one code object that stands for code of another Python."""
+    """The record of one code object that stands for a function of another Python."""
 
     code: weakref.ref[CodeType]
     stored: StoredCode
     message: str
-    arguments: tuple[Any, ...]
-    """The arguments of code_objects.rebuild()."""
 
 
 placeholders: dict[int, Placeholder] = {}
-"""The placeholders that exist, by id(code)."""
+"""The placeholders that exist and that a function may have as its code, by id(code)."""
 _calls: list[str] = []
 """The message of the last placeholder that was called."""
 
 
-def family_of(stored: StoredCode) -> list[StoredCode]:
-    """Return stored code, and then the nested code for which it has placeholders."""
-    nested = (placeholders.get(id(constant)) for constant in stored.co_consts)
-    return [stored, *(code for each in nested if each for code in family_of(each.stored))]
-
-
-def refusal_of(stored: StoredCode, python: str, text_id: bytes, text: bytes) -> str:
+def _refusal_of(stored: StoredCode, python: str, text_id: bytes, text: bytes) -> str:
     """Return why code can't be compiled from a text, or without one, and the remedies."""
-    python = python or "3.13 or older"
-    if not text_id:
+    if text:
+        cause = "the text that is stored with it has other code, or is not valid in this Python."
+    elif not text_id or stored.co_filename.startswith("<"):
         cause = "it has no source file."
-    elif not text:
+    else:
         cause = (
             "the file has changed since, or is gone. Put that version of it back, or into a"
             " directory of PYTHONPATH, until each actor and key has run once."
         )
-    else:
-        cause = "the text that is stored with it has other code, or is not valid in this Python."
+    python = f"Python {python or '3.13 or older'}"
     return (
         f"{stored.co_qualname} ({stored.co_filename}, line {stored.co_firstlineno}) is stored as"
-        f" code of Python {python}, and Python {PYTHON} can't compile it, because {cause} Nothing"
-        " is lost. A __setstate__ of the actor's class can replace such code in its state. Or run"
-        f" the program once more on Python {python} with the zray that has stored it (0.6.0 for"
-        " all releases up to that), replace each stored lambda, closure and local class with a"
-        " top-level one, and stop it cleanly"
-    )
+        f" code of {python}, and Python {PYTHON} can't compile it, because {cause} If it is in a"
+        " state, a __setstate__ of the actor's class can replace it. "
+    ) + remedy(python, "replace each stored lambda, closure and local class with a top-level one")
 
 
-def placeholder_for(stored: StoredCode, message: str, arguments: tuple[Any, ...]) -> CodeType:
+def placeholder_for(stored: StoredCode, python: str, text_id: bytes, text: bytes) -> CodeType:
     """Return a code object with the names of the stored one, which raises when it is called."""
+    message = _refusal_of(stored, python, text_id, text)
     variables = ", ".join(f"_{index}" for index in range(len(stored.co_freevars)))
-    text = _PLACEHOLDER.format(variables=variables, module=__name__, message=message)
-    code = compile(text, stored.co_filename, "exec")
+    source = _PLACEHOLDER.format(variables=variables, module=__name__, message=message)
+    code = compile(source, stored.co_filename, "exec")
     for _level in range(2):
         (code,) = (constant for constant in code.co_consts if type(constant) is CodeType)
     code = code.replace(
@@ -92,9 +82,15 @@ def placeholder_for(stored: StoredCode, message: str, arguments: tuple[Any, ...]
         co_firstlineno=stored.co_firstlineno,
         co_freevars=stored.co_freevars,
     )
-    reference = weakref.ref(code, partial(placeholders.pop, id(code)))
-    placeholders[id(code)] = Placeholder(reference, stored, message, arguments)
+    # The code around a class body or a comprehension keeps its placeholder, which never runs.
+    if stored.co_flags & _CO_OPTIMIZED and not stored.co_name.endswith("comp>"):
+        reference = weakref.ref(code, partial(placeholders.pop, id(code)))
+        placeholders[id(code)] = Placeholder(reference, stored, message)
     return code
+
+
+def is_placeholder(code: CodeType) -> bool:
+    return __name__ in code.co_consts and "on_call" in code.co_consts
 
 
 def on_call(message: str) -> None:

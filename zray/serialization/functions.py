@@ -10,14 +10,13 @@ import warnings
 from functools import partial
 from typing import Any
 
-from zray.compat import removed_names
 from zray.errors import NotInitializedError, SerializationError, ZrayError
 from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol import knobs
 from zray.protocol.code_ids import code_hash
 from zray.protocol.limits import FUNCTION_BYTES_MAX, FUNCTION_BYTES_WARN
 
-from . import contained_refs, reducers, sys_path
+from . import contained_refs, older_pickles, reducers, sys_path
 
 _ZRAY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 
@@ -64,7 +63,7 @@ def load(data: bytes) -> Any:
         SerializationError: it needs something that this process lacks, such as a module.
     """
     try:
-        return removed_names.loads(data)
+        return older_pickles.loads(data)
     except ZrayError:
         raise
     except Exception as error:

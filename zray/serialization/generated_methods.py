@@ -1,10 +1,12 @@
-"""Generates the methods of a stored dataclass or named tuple again, for this Python.
+"""Generates the methods of a stored dataclass, named tuple or Protocol again, for this Python.
 
 The standard library builds them from texts that it does not keep, so they can't be compiled from
 their source (code_objects.py). A twin class with the same fields supplies new ones.
 """
 
 import collections
+import types
+import typing
 from collections.abc import Iterator
 from types import FunctionType
 from typing import Any
@@ -35,6 +37,18 @@ def replace_placeholders(cls: type, attributes: dict[str, Any]) -> None:
             for cell in function.__closure__ or ():
                 if cell.cell_contents is twin:
                     cell.cell_contents = cls
+
+
+def complete_protocol(cls: type, attributes: dict[str, Any]) -> None:
+    """Give a Protocol of Python 3.11 the attributes with which isinstance() checks it now."""
+    if attributes.get("_is_protocol") and "__protocol_attrs__" not in attributes:
+        attributes.pop("__subclasshook__", None)
+        twin: Any = types.new_class(
+            "_", cls.__bases__, exec_body=lambda own: own.update(attributes)
+        )
+        for name, value in vars(typing.runtime_checkable(twin)).items():
+            if "proto" in name and name.endswith("__"):
+                attributes[name] = value
 
 
 def _functions_in(method: Any) -> Iterator[FunctionType]:

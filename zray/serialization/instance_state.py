@@ -29,7 +29,6 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from zray.compat import removed_names
 from zray.errors import SerializationError
 
 from . import (
@@ -40,6 +39,7 @@ from . import (
     earlier_run,
     enum_members,
     foreign_code,
+    older_pickles,
     sentinels,
     stored_names,
 )
@@ -471,7 +471,7 @@ def _pickler() -> Any:
     return StatePickler
 
 
-class _Unpickler(removed_names.Unpickler):
+class _Unpickler(older_pickles.Unpickler):
     def __init__(self, file: io.BytesIO, codec: StateCodec, views: list[Any]) -> None:
         super().__init__(file)
         cls: Any = codec.cls

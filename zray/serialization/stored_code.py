@@ -21,7 +21,7 @@ from .source_records import Source, sources_in, texts_of
 
 _ORPHANS_MAX = knobs.tunes(256)
 """From this many entries of classes that no longer exist, a search for their uses is worthwhile."""
-_CODE_LOADER = b"_rebuild_code"
+CODE_LOADER = b"_rebuild_code"
 """Each pickle with a code object has this name (reducers.py)."""
 
 used: dict[bytes, bytes] = {}
@@ -128,7 +128,7 @@ def named_in(pickles: Iterable[bytes]) -> dict[bytes, bytes]:
 
 def texts_in(pickles: Iterable[bytes]) -> dict[bytes, bytes]:
     """Return the used or provided source texts of the code objects in these pickles."""
-    with_code = (data for data in pickles if _CODE_LOADER in data)
+    with_code = (data for data in pickles if CODE_LOADER in data)
     text_ids = {text_id for data in with_code for text_id in ids_in_pickle(data)}
     return {text_id: data for text_id in sorted(text_ids) if (data := text(text_id))}
 

@@ -33,6 +33,12 @@ def totals(rows: list, *, limit=60 * 60):
         finally:
             rows, limit = limit, rows
 
+def skipping(rows):
+    for row in rows:
+        if row is None or f"{row!r}" in ("a", "b"):
+            continue
+        yield sum(each for each in [row, 1]), rows[1:], "abc"[1:]
+
 def countdown(start):
     yield from range(start, 0, -1)
 """

@@ -22,7 +22,7 @@ STORED = pickle.loads(FIXTURE.read_bytes())
 STORED["3.99"] = STORED.pop(PYTHON)  # This makes the code of this Python foreign too.
 each_python = pytest.mark.parametrize("python", STORED)
 NAMES = ["ZERO", "ONE", "EMPTY", "SCALE", "IS_SMALL", "LABEL", "LAST", "ADDERS", "CURRIED"]
-NAMES += ["JOINED", "RANGED", "totals", "countdown"]
+NAMES += ["JOINED", "RANGED", "totals", "skipping", "countdown"]
 """The functions of the text, in the order of their code objects."""
 CONSTANTS = 7
 
@@ -88,6 +88,12 @@ def test_each_function_is_the_one_that_this_python_compiles(python, text):
         ("RANGED", '1, "high": 9', '9, "high": 1'),
         ("RANGED", "[0, 0, 1]", "[0, 1, 1]"),
         ("RANGED", "one=x, two=x", "two=x, one=x"),
+        ("skipping", "continue", "break"),
+        ("skipping", "is None or", "is None and"),
+        ("skipping", "is None", "is not None"),
+        ("skipping", "row!r", "row!s"),
+        ("skipping", '("a", "b")', '("a", "c")'),
+        ("skipping", "rows[1:],", "rows[:1],"),
         ("totals", "0 < row", "1 < row"),
         ("totals", "row % 2", "row % 3"),
         ("countdown", "start, 0, -1", "start, -1, 0"),
@@ -125,6 +131,15 @@ def test_the_text_is_found_in_a_moved_file_as_people_save_it(
     monkeypatch.syspath_prepend(tmp_path)
     assert refused(codes_of("3.11", text, is_provided=False)) == []
     assert [*stored_code.used.values()] == [text.encode()], "journals keep the text from now on"
+
+
+@each_python
+def test_recompiled_code_keeps_its_bytecode_for_hashes_and_for_its_first_python(python):
+    stored = next(x for x in STORED[python][CONSTANTS] if type(x) is list and "countdown" in x)
+    code = codes_of(python, TEXT)["countdown"]
+    assert code_objects.content_of(code)[0] == stored[CONSTANTS - 1]
+    _make, parts, *_file, version = code_objects.reduce(code, None)
+    assert ([*parts], version) == (stored, python)
 
 
 def test_a_text_that_this_python_rejects_is_refused():
