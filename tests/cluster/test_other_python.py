@@ -237,3 +237,10 @@ def test_a_lambda_that_0_6_has_stored_with_the_hash_of_its_edit_is_refused(upgra
     assert upgrade.run(edited, is_old=True) == ["2", "2", "2"]
     assert upgrade.run(edited) == ["refused", "3", "refused"]
     assert "has other code" in upgrade.error
+
+
+def test_an_interrupted_call_repeats_its_step_with_a_lambda_from_the_record(place):
+    """The fixture of Python 3.11 has a hash of that lambda's bytecode."""
+    place.unpack(Path(__file__).with_name("stored_code_open_call.tar.xz"))
+    program = Path(__file__).with_name("other_python_open_call.py").read_text()
+    assert place.drive(program, "read") == "['write', 'write'] 1\n"

@@ -3,6 +3,7 @@
 import inspect
 import pickle
 import traceback
+from annotationlib import Format
 from asyncio import CancelledError
 from typing import Any
 
@@ -70,7 +71,9 @@ def _filled(cls: type[ZrayError]) -> ZrayError:
         "dict[str, float] | None": {"CPU": 2.0},
         "BaseException | None": ValueError("v"),
     }
-    parameters = list(inspect.signature(cls.__init__).parameters.values())[2:]
+    parameters = list(
+        inspect.signature(cls.__init__, annotation_format=Format.STRING).parameters.values()
+    )[2:]
     return cls("what happened", **{each.name: samples[each.annotation] for each in parameters})
 
 

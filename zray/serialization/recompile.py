@@ -42,7 +42,7 @@ _LITERAL_PARTS = (
     *(ast.UnaryOp, ast.operator, ast.unaryop, ast.Load),
 )
 _DICT_PART_LEN = 15
-"""Python 3.11 to 3.13 build a longer dict in several parts."""
+"""A compiler builds a longer dict, or that of more keyword arguments, in several parts."""
 _Operands = dict[Span, set[Operand]]
 
 
@@ -218,6 +218,8 @@ def _loose_parts(node: Any) -> Iterator[ast.AST]:
     parts = [getattr(node, "test", None), node.value if type(node) is ast.Expr else None]
     parts += node.values if type(node) is ast.BoolOp else ()
     yield from (part for part in parts if part is not None and _is_literal(part))
+    if type(node) is ast.Name and node.id == "__debug__":
+        yield node
     containers = [getattr(node, "iter", None), *getattr(node, "comparators", ())]
     yield from (each for each in containers if type(each) is ast.List and not _is_literal(each))
 
@@ -271,8 +273,9 @@ def _operands_of_node(node: ast.AST, stored: set[Operand]) -> Iterator[Operand]:
             yield from (
                 Operand("operator", x) for x in names if x[:2] not in ("Is", "In") and x != "NotIn"
             )
-        case ast.Call(keywords=[_, *_] as keywords) if has_tuple and all(x.arg for x in keywords):
-            yield constant(tuple(each.arg for each in keywords))
+        case ast.Call(keywords=[_, *_] as keywords):
+            if has_tuple and len(keywords) <= _DICT_PART_LEN and all(x.arg for x in keywords):
+                yield constant(tuple(each.arg for each in keywords))
         case ast.Return(value=ast.expr() as value) if constants and (literal := _literal_of(value)):
             yield literal
         case ast.List(elts=items) | ast.Tuple(elts=items) | ast.Set(elts=items):

@@ -257,7 +257,7 @@ def test_an_oversized_message_is_rejected_before_it_is_sent(ends, link):
 
 
 def test_a_client_cannot_take_the_name_of_a_connected_node(ends, keys, link):
-    hostile = ends.raw(keys.pair(Role.CLIENT), HERE.hex().encode() + b".00")
+    hostile = ends.raw(keys.pair(Role.CLIENT), HERE.hex().encode())
     hostile.send(b"I am the node")
     ends.until(lambda: ends.inbox.refused["name of another"])
     assert link.send(THERE, b"no, I am")
@@ -266,7 +266,7 @@ def test_a_client_cannot_take_the_name_of_a_connected_node(ends, keys, link):
 
 
 def test_a_node_takes_its_name_back_from_a_client(ends, keys):
-    client = ends.raw(keys.pair(Role.CLIENT), HERE.hex().encode() + b".00")
+    client = ends.raw(keys.pair(Role.CLIENT), HERE.hex().encode())
     client.send(b"from a client")
     ends.until(lambda: ends.messages)
     assert ends.messages[0][0].role is Role.CLIENT
@@ -306,10 +306,10 @@ def test_a_flood_of_invented_names_does_not_evict_other_members(ends, keys, link
     ends.until(lambda: ends.messages)
     liar = keys.issue("liar", Role.NODE, str(tmp_path / "liar"))
     for number in range(8):
-        raw = ends.raw(liar.pair(Role.NODE), b"%02x.00" % number)
+        raw = ends.raw(liar.pair(Role.NODE), b"%02x" % number)
         raw.send(b"name %d" % number)
         ends.until(lambda: len(ends.messages) == number + 2)  # noqa: B023
-    hostile = ends.raw(liar.pair(Role.NODE), HERE.hex().encode() + b".00")
+    hostile = ends.raw(liar.pair(Role.NODE), HERE.hex().encode())
     hostile.send(b"I am that one")
     ends.until(lambda: ends.inbox.refused["name of another"])
     assert b"I am that one" not in ends.headers()
