@@ -116,6 +116,8 @@ class ShardStore(StateStore):
             self.executor.deletions.before_checkpoint()
             self.refs.move_results()
         self.refs.choose_place()
+        if stored_code.found_texts:  # Rows that no call changes may need them too.
+            self._put_code(stored_code.found_texts.copy())
 
     def update_ledger(self, ledger: Ledger, /) -> None:
         self.refs.update_ledger(ledger)

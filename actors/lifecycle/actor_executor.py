@@ -469,6 +469,8 @@ class ActorExecutor:
         if isinstance(error, errors.ReplayError):
             if (recovery := recovery_of(instance)) is not None:
                 recovery.preserve_failed_journal()
+            if instance.lifecycle.is_revived:  # No creator waits for the error.
+                print(f"zray: {error}", file=sys.stderr)
             return encode_exception(error, where=instance.class_name, pid=os.getpid())
         if isinstance(error, errors.RuntimeEnvSetupError):
             # Callers need the installer's output, not a traceback through zray.

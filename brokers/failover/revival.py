@@ -177,7 +177,10 @@ class Revival:
             is_lost = is_lost or (death is not None and death.crashed and self._is_stopping)
             if is_lost or death is None or death.reason != CRASHED:
                 self._of_other_python.discard(actor_id)
-            is_lost = is_lost or actor_id in self._of_other_python
+            if actor_id in self._of_other_python and self.store is not None:
+                is_lost, path = True, self.store.path(actor_id)
+                with contextlib.suppress(FileNotFoundError):  # Only a failed replay renames it.
+                    os.replace(f"{path}.failed", path)
             changes = {**self._sets.forget(actor_id), "state": LOST if is_lost else ENDED}
             self._node.loop.spawn(self._write_final(actor_id, changes))
 

@@ -51,7 +51,7 @@ for kind in ("script", "keys", "module", "preload", "volatile", "no source", "vo
     try:
         print(zray.get(create(kind).add.remote(), timeout=40))
     except zray.exceptions.ZrayError as error:
-        print("refused" if " Python 3." in str(error) else repr(error))
+        print("refused" if "Python 3." in str(error) else repr(error))
 """
 LATER_PYTHON = "from zray.protocol import version\nversion.PYTHON = '3.99'"
 PROGRAM = Path(__file__).with_name("other_python_program.py").read_text()
@@ -130,11 +130,16 @@ def sold(count):
 @pytest.mark.mandatory
 @pytest.mark.parametrize("release", ["0_6", "0_7"])
 def test_code_of_python_3_11_opens_without_its_files(place, release):
-    """The key "b" first loads in the second run, when the journal has another script."""
+    """The key "b" first loads in the second run, when the journal has another script.
+
+    Release 0.6 has dropped the first text of the script, which its older items and timers name.
+    """
     place.unpack(Path(__file__).with_name(f"stored_code_{release}.tar.xz"))
     place.program("def discount(percent):\n    return None", "rules.py")
     edited = PROGRAM.replace("lambda: 0", "lambda: 100")
-    assert json.loads(place.drive(edited, "read")) == [sold(2)] * 3
+    earlier = place.program(PROGRAM if release == "0_6" else "", "shop.py", "earlier").parent
+    paths = os.pathsep.join(filter(None, [place.env.get("PYTHONPATH"), str(earlier)]))
+    assert json.loads(place.drive(edited, "read", env={"PYTHONPATH": paths})) == [sold(2)] * 3
     assert json.loads(place.drive(edited + "# An edit.", "read b")) == [sold(2)]
 
 
@@ -166,7 +171,7 @@ class Upgrade:
 
     def __init__(self, place, programs):
         self._place, self._old_python = place, programs / "python"
-        older = "from zray.serialization import reducers\nreducers._PYTHON = '3.14'"
+        older = "from zray.serialization import reducers\nreducers._PYTHON = '3.99'"
         self._old_env = place.env | {
             "PYTHONPATH": customize(place, older)["PYTHONPATH"].split(":")[0]
         }
@@ -217,7 +222,7 @@ def test_the_remedy_with_the_earlier_file_works(upgrade, place):
 def test_the_remedy_with_the_earlier_python_works_after_a_refusal(upgrade):
     assert upgrade.run(TALLY, is_old=True, from_stdin=True) == ["1", "1", "1"]
     assert upgrade.run(TALLY) == ["refused", "2", "refused"]
-    for part in ("Tally('ann')", "<stdin>", "once more on Python 3.14", "0.6.0"):
+    for part in ("Tally('ann')", "<stdin>", "once more on Python 3.99", "0.6.0"):
         assert part in upgrade.error
     assert upgrade.run(TALLY, "drop", is_old=True) == ["2", "3", "2"]
     assert upgrade.run(TALLY) == ["3", "4", "3"]

@@ -133,6 +133,7 @@ def test_a_backup_restores_its_tables_and_journals(place):
 @pytest.mark.parametrize("release", ["0_3", "0_4", "0_5"])
 def test_a_backup_restores_the_keys_and_timers_of_a_shard(place, release):
     extract(place, "killed", "keys.backup", release=release)
+    supply_source(place, KEYS)
     place.start(*HEAD, "--restore", "keys.backup")
     place.drive(KEYS, "read")
     (shard,) = json.loads(place.run("state", str(place.node), "--json").stdout)["actors"]
@@ -150,6 +151,10 @@ def test_an_exported_journal_replays(place):
 @each_writer
 def test_unfinished_calls_to_keys_take_effect_once_and_their_timers_go_on(place, python):
     extract(place, "killed", "durable", subject="keys", python=python)
+    if python == FIRST_PYTHON:  # The program was edited before Python 3.14 has run it.
+        program = (HERE / "keys_0_2_program.py").read_text()
+        program = program.replace("        keys = self.accounts.keys()\n", "")
+        supply_source(place, program.replace("name in keys,", "name in self.accounts.keys(),"))
     seen = [1, 11, 12, 22, True, True, 122, 222, 223, 233, 234, 244]
     assert json.loads(place.drive((HERE / "keys_0_2_program.py").read_text(), "read")) == {
         **{name: [seen, ["ActorHandle", "ActorMethod"]] for name in ("replay", "state", "key")},

@@ -165,7 +165,7 @@ def _file(text_id: bytes, filename: str) -> bytes:
     """Return the text with this hash from a local file, or b""."""
     for path in filter(os.path.isfile, _places_of(filename)):
         with contextlib.suppress(OSError, KeyError), open(path, "rb") as file:
-            return texts_of(file.read())[text_id]
+            return stored_code.found_texts.setdefault(text_id, texts_of(file.read())[text_id])
     return b""
 
 

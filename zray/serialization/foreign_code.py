@@ -58,7 +58,7 @@ def _refusal_of(stored: StoredCode, python: str, text_id: bytes, text: bytes) ->
     else:
         cause = (
             "the file has changed since, or is gone. Put that version of it back, or into a"
-            " directory of PYTHONPATH, until each actor and key has run once."
+            " directory of PYTHONPATH, until zray has loaded all such code once."
         )
     python = f"Python {python or '3.13 or older'}"
     return (

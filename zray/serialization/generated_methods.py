@@ -5,6 +5,7 @@ their source (code_objects.py). A twin class with the same fields supplies new o
 """
 
 import collections
+import re
 import types
 import typing
 from collections.abc import Iterator
@@ -41,14 +42,14 @@ def replace_placeholders(cls: type, attributes: dict[str, Any]) -> None:
 
 def complete_protocol(cls: type, attributes: dict[str, Any]) -> None:
     """Give a Protocol of Python 3.11 the attributes with which isinstance() checks it now."""
-    if attributes.get("_is_protocol") and "__protocol_attrs__" not in attributes:
-        attributes.pop("__subclasshook__", None)
-        twin: Any = types.new_class(
-            "_", cls.__bases__, exec_body=lambda own: own.update(attributes)
-        )
-        for name, value in vars(typing.runtime_checkable(twin)).items():
-            if "proto" in name and name.endswith("__"):
-                attributes[name] = value
+    hook = attributes.get("__subclasshook__")
+    if type(hook) is not FunctionType or not hook.__code__.co_qualname.startswith("Protocol."):
+        return
+    del attributes["__subclasshook__"]  # The class already has that of this Python.
+    if typing.is_protocol(cls):
+        twin: Any = types.new_class("_", cls.__bases__, None, lambda own: own.update(attributes))
+        members = vars(typing.runtime_checkable(twin)).items()
+        attributes |= {name: each for name, each in members if re.fullmatch("__.*proto.*__", name)}
 
 
 def _functions_in(method: Any) -> Iterator[FunctionType]:

@@ -31,6 +31,8 @@ _provided_sources: dict[bytes, Source] = {}
 """The sources among the provided code, by the ids of their texts."""
 _source_digests: dict[bytes, bytes] = {}
 """The digest of each source that was added to `used`, by the ids of its text."""
+found_texts: dict[bytes, bytes] = {}
+"""The texts that an earlier release has not stored, and that a file has supplied."""
 copies: weakref.WeakSet[Copy] = weakref.WeakSet()
 _definitions: dict[bytes, weakref.ref[Any]] = {}
 """The class or function behind each entry that only journals have (stored_names.py)."""
