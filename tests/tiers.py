@@ -130,7 +130,10 @@ INTROSPECTION = {
     "zray/serialization/lazy_imports.py": ["cluster/test_lazy_imports.py"],
     "zray/serialization/pickler.py": ["zray/serialization/test_blob.py"],
     "zray/serialization/reducers.py": ["zray/serialization/test_blob.py"],
-    "zray/serialization/stored_operands.py": ["zray/serialization/test_foreign_code.py"],
+    **{
+        f"zray/serialization/{name}.py": ["zray/serialization/test_foreign_code.py"]
+        for name in "code_objects foreign_code generated_methods recompile stored_operands".split()  # noqa: SIM905
+    },
     "zray/serialization/sentinels.py": ["zray/serialization/test_like_cloudpickle.py"],
     "zray/serialization/snapshots.py": ["zray/serialization/test_class_cache.py"],
     "zray/serialization/sources.py": ["zray/serialization/test_sources.py"],

@@ -17,7 +17,7 @@ import pytest
 
 from tests import last_release
 from tests.cluster import nodes
-from tests.cluster.stored_data import customize
+from tests.stored_data import LATER_PYTHON, LATER_PYTHON_IN_0_6, customize
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +53,6 @@ for kind in ("script", "keys", "module", "preload", "volatile", "no source", "vo
     except zray.exceptions.ZrayError as error:
         print("refused" if "Python 3." in str(error) else repr(error))
 """
-LATER_PYTHON = "from zray.protocol import version\nversion.PYTHON = '3.99'"
 PROGRAM = Path(__file__).with_name("other_python_program.py").read_text()
 TALLY = """
 import collections, sys, zray
@@ -171,9 +170,8 @@ class Upgrade:
 
     def __init__(self, place, programs):
         self._place, self._old_python = place, programs / "python"
-        older = "from zray.serialization import reducers\nreducers._PYTHON = '3.99'"
         self._old_env = place.env | {
-            "PYTHONPATH": customize(place, older)["PYTHONPATH"].split(":")[0]
+            "PYTHONPATH": customize(place, LATER_PYTHON_IN_0_6)["PYTHONPATH"].split(":")[0]
         }
         self.error = ""
 
@@ -203,6 +201,16 @@ def programs_of_0_6(tmp_path_factory):
 @pytest.fixture
 def upgrade(place, programs_of_0_6):
     return Upgrade(place, programs_of_0_6)
+
+
+@pytest.mark.parametrize("is_old", [False, True], ids=["0.7", "0.6"])
+def test_a_key_that_has_not_run_keeps_its_text_after_two_edits(upgrade, place, is_old):
+    assert upgrade.run(TALLY, is_old=is_old) == ["1", "1", "1"]
+    for count in ("2", "3"):
+        edited = f"# Edit {count}.\n" + TALLY.replace("0 * 1", "7").replace('keys["ann"], ', "")
+        assert upgrade.run(edited) == [count, count]
+    later = {} if is_old else customize(place, LATER_PYTHON, "later")
+    assert upgrade.run(TALLY.replace("0 * 1", "8"), env=later) == ["2", "4", "4"]
 
 
 def test_the_remedy_with_the_earlier_file_works(upgrade, place):

@@ -9,7 +9,7 @@ import pytest
 import zray
 from tests import probes
 from tests.cluster.nodes import COMMAND
-from tests.cluster.stored_data import NO_SOURCE, supply_source
+from tests.stored_data import NO_SOURCE, supply_source
 
 CLASS = """
 class Counter:

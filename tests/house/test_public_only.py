@@ -21,7 +21,7 @@ SHARED = (
     *("tests.leaks", "tests.leases", "tests.printed", "tests.tiers", "tests.waiting"),
 )
 """Helper modules that end-to-end tests may import. The rule applies to them too."""
-ADAPTERS = ("tests.last_release", "tests.probes", "tests.shared_nodes")
+ADAPTERS = ("tests.last_release", "tests.probes", "tests.shared_nodes", "tests.stored_data")
 INTERNAL_ATTRIBUTES = ("client", "key", "batches", "check_session", "travel_in", "next_keys")
 """Attributes of refs that are internal although they have no leading underscore."""
 RAY_ATTRIBUTES = (
@@ -32,6 +32,7 @@ RAY_ATTRIBUTES = (
 OTHER_OWNERS = ("self", "cls", "os", "sys", "http")
 """The attributes of these names never belong to a zray object."""
 UNRELATED = {
+    "tests/cluster/other_python_program.py": {"._replace"},
     "tests/history.py": {"operation.key"},
     "tests/chaos/clients.py": {"operation.key"},
     "tests/chaos/voters.py": {"one.client"},

@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 
 import zray
-from tests.cluster.stored_data import NO_SOURCE, supply_source_here
+from tests.stored_data import NO_SOURCE, load_older_pickle, supply_source_here
 from tests.waiting import wait_until
-from zray.serialization import older_pickles
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 
@@ -46,7 +45,7 @@ def test_a_backup_restores_its_values_jobs_and_placement_groups(restored):
 
 def test_stored_pickles_find_the_modules_that_they_name(restored, monkeypatch):
     def load(name):
-        return older_pickles.loads(kv.get(name, namespace="pickles"))
+        return load_older_pickle(kv.get(name, namespace="pickles"))
 
     with pytest.raises(zray.errors.SerializationError, match=NO_SOURCE):
         zray.get(load("function").remote(4), timeout=30)

@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 import zray
-from tests.cluster.stored_data import FIRST_PYTHON, supply_source, written_by
 from tests.multinode.release_0_3_writer import KEYS
+from tests.stored_data import FIRST_PYTHON, PYTHON, supply_source, written_by
 from tests.waiting import wait_until
-from zray.protocol.version import PYTHON
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 

@@ -8,11 +8,11 @@ import json
 
 import pytest
 
-from tests.cluster.stored_data import NO_SOURCE, supply_source
 from tests.multinode.release_0_5_program import DELETED_NOTES, notes_to_add
 from tests.multinode.test_release_0_2 import HEAD, HERE, each_writer, extract
 from tests.multinode.test_release_0_4 import set_current_boot_id
 from tests.multinode.test_voters import start
+from tests.stored_data import NO_SOURCE, supply_source
 
 pytestmark = [pytest.mark.mandatory, pytest.mark.introspection]
 

@@ -5,6 +5,7 @@ from tests.mutants.fault import Fault
 _MODEL = "tests/brokers/objects/test_attempts.py"
 _LOST = "tests/multinode/test_attempts.py -k "
 _RELOAD = "tests/cluster/test_reload.py -k "
+_PYTHON = "tests/cluster/test_other_python.py -k "
 
 VERSIONS = (
     Fault(
@@ -69,5 +70,40 @@ VERSIONS = (
         "own_modules.autoreloaded(self._since).items():",
         "():",
         _RELOAD + "kernel",
+    ),
+    Fault(
+        "other Python: an edited function passes for the stored one",
+        "zray/serialization/recompile.py",
+        "and all(self._has_operands(span, stored) for span, stored in operands.items())",
+        "and True",
+        "tests/zray/serialization/test_foreign_code.py -k another_version",
+    ),
+    Fault(
+        "other Python: a key database lacks the texts of its rows",
+        "zray/serialization/stored_code.py",
+        "return texts_in((joined, *code.values())) | code",
+        "return {key: each for key, each in code.items() if each[:1] == b'\\x80'}",
+        _PYTHON + "after_two_edits",
+    ),
+    Fault(
+        "other Python: a shard drops the sources of release 0.6",
+        "actors/keyed/shard_store.py",
+        "if _TEXTS_MARK_ID not in code:",
+        "if False:",
+        _PYTHON + "after_two_edits",
+    ),
+    Fault(
+        "other Python: the new class repeats an open call",
+        "actors/recovery/code_selection.py",
+        " or is_foreign or ",
+        " or ",
+        _PYTHON + "interrupted_call",
+    ),
+    Fault(
+        "other Python: a failed revival discards the journal",
+        "brokers/failover/revival.py",
+        "self._of_other_python.add(record.actor)",
+        "pass",
+        _PYTHON + "keeps_their_state",
     ),
 )

@@ -35,7 +35,8 @@ PATCHES = (
             *("socket.setdefaulttimeout", "_socket.setdefaulttimeout"),
         ),
         _ALL,
-        "The worker undoes a task's changes before the next task starts.",
+        "The worker undoes a task's changes before the next task starts. `os.close` also shows"
+        " that a task uses the fork server.",
     ),
     Patch(
         ("resource.setrlimit",),

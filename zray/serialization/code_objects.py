@@ -92,13 +92,13 @@ def rebuild(
     filename: str,
     text_id: bytes,
     is_main: bool,
-    python: str = "",
+    python: str,
 ) -> CodeType:
     """Return a code object, or a placeholder (foreign_code.py) if it can't be compiled here.
 
     Args:
-        python: the version that has compiled it. Release 0.1 has recorded none, and does not run
-            on Python 3.14 or later.
+        python: the version that has compiled it. It is "" for release 0.1, which does not run on
+            Python 3.14 or later.
     """
     sources.install(filename, text_id, is_main)
     text = text_id and _known_text(text_id)
@@ -122,18 +122,18 @@ def _recompiled(stored: StoredCode, python: str, text_id: bytes, text: bytes) ->
     module = compiled(text, stored.co_filename, stored.co_flags) if text else None
     if module is None or (found := module.find(family, python)) is None:
         return foreign_code.placeholder_for(stored, python, text_id, text)
-    # The nested code objects that are already loaded have their own stored forms.
     loaded = {nested: nested for code in family for nested in nested_in(code)}
+    return _copy_with(loaded, found, text_id, text)
 
-    def with_loaded(code: CodeType) -> CodeType:
-        constants = [
-            (loaded.get(each) or with_loaded(each)) if type(each) is CodeType else each
-            for each in code.co_consts
-        ]
-        _remember(copy := code.replace(co_consts=tuple(constants)), text_id, text)
-        return copy
 
-    return with_loaded(found)
+def _copy_with(loaded: dict[CodeType, CodeType], code: CodeType, *source: bytes) -> CodeType:
+    """Copy compiled code. Equal nested code that is already loaded keeps its own stored form."""
+    constants = [
+        (loaded.get(each) or _copy_with(loaded, each, *source)) if type(each) is CodeType else each
+        for each in code.co_consts
+    ]
+    _remember(copy := code.replace(co_consts=tuple(constants)), *source)
+    return copy
 
 
 def _unmatched_in(stored: StoredCode) -> Iterator[StoredCode]:

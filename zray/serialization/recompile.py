@@ -24,7 +24,16 @@ from typing import Any
 
 from zray.protocol import knobs
 
-from .stored_operands import VERSIONS, Operand, Span, StoredCode, constant, operands_of, spans_of
+from .stored_operands import (
+    COMPARISONS,
+    VERSIONS,
+    Operand,
+    Span,
+    StoredCode,
+    constant,
+    operands_of,
+    spans_of,
+)
 
 _KINDS = (
     inspect.CO_VARARGS
@@ -41,6 +50,8 @@ _LITERAL_PARTS = (
     *(ast.Constant, ast.Tuple, ast.List, ast.Set, ast.Slice, ast.Subscript, ast.BinOp),
     *(ast.UnaryOp, ast.operator, ast.unaryop, ast.Load),
 )
+_FOLDING_ERRORS = (ArithmeticError, LookupError, TypeError, ValueError)
+"""No compiler folds an expression that raises."""
 _DICT_PART_LEN = 15
 """A compiler builds a longer dict, or that of more keyword arguments, in several parts."""
 _Operands = dict[Span, set[Operand]]
@@ -224,7 +235,7 @@ def _loose_parts(node: Any) -> Iterator[ast.AST]:
     yield from (each for each in containers if type(each) is ast.List and not _is_literal(each))
 
 
-def _is_literal(node: ast.AST) -> bool:
+def _is_literal(node: ast.AST | None) -> bool:
     return isinstance(node, ast.expr) and all(isinstance(x, _LITERAL_PARTS) for x in ast.walk(node))
 
 
@@ -235,11 +246,12 @@ def _is_empty_display(node: ast.AST) -> bool:
 def _literal_of(node: Any) -> Operand | None:
     """Return the constant into which a compiler may fold an expression, or None."""
     if _is_literal(node):
-        # The versions differ in the errors of an expression that they do not fold.
-        with contextlib.suppress(Exception), warnings.catch_warnings(action="ignore"):
-            value = eval(f"_[{ast.unparse(node)}]", {"_": _Index()})
-            folded: Any = {list: tuple, set: frozenset}.get(type(value))
-            return constant(folded(value) if folded else value)
+        with contextlib.suppress(*_FOLDING_ERRORS), warnings.catch_warnings(action="ignore"):
+            index = ast.Expression(ast.Subscript(ast.Name("_"), node))
+            value = eval(compile(ast.fix_missing_locations(index), "", "eval"), {"_": _Index()})
+            if type(value) in (list, set):
+                value = tuple(value) if type(value) is list else frozenset(value)
+            return constant(value)
     return None
 
 
@@ -262,6 +274,17 @@ def _operands_of_node(node: ast.AST, stored: set[Operand]) -> Iterator[Operand]:
     if constants and is_folded and (literal := _literal_of(node)):
         yield literal
         return
+    yield from _names_and_operators(node)
+    if has_tuple and 0 < len(keys := _keys_of(node)) <= _DICT_PART_LEN:
+        yield constant(keys)
+    if constants and type(node) is ast.Return and (literal := _literal_of(node.value)):
+        yield literal
+    if type(node) is ast.JoinedStr:
+        for part in node.values:
+            yield from _operands_of_node(part, stored)
+
+
+def _names_and_operators(node: ast.AST) -> Iterator[Operand]:
     match node:
         case ast.Name(id=name) | ast.Attribute(attr=name) if not name.startswith("__"):
             yield Operand("name", name)
@@ -270,28 +293,21 @@ def _operands_of_node(node: ast.AST, stored: set[Operand]) -> Iterator[Operand]:
                 yield Operand("operator", type(operator).__name__)
         case ast.Compare(ops=operators):
             names = (type(each).__name__ for each in operators)
-            yield from (
-                Operand("operator", x) for x in names if x[:2] not in ("Is", "In") and x != "NotIn"
-            )
-        case ast.Call(keywords=[_, *_] as keywords):
-            if has_tuple and len(keywords) <= _DICT_PART_LEN and all(x.arg for x in keywords):
-                yield constant(tuple(each.arg for each in keywords))
-        case ast.Return(value=ast.expr() as value) if constants and (literal := _literal_of(value)):
-            yield literal
+            yield from (Operand("operator", name) for name in names if name in COMPARISONS)
         case ast.List(elts=items) | ast.Tuple(elts=items) | ast.Set(elts=items):
             if ast.Starred not in map(type, items):
                 yield Operand("display", type(node).__name__)
-        case ast.Dict(keys=keys):
-            yield Operand("display", "Dict")
-            is_one_part = len(keys) <= _DICT_PART_LEN
-            if has_tuple and is_one_part and all(type(key) is ast.Constant for key in keys):
-                yield constant(tuple(ast.literal_eval(key or "") for key in keys))
-        case ast.JoinedStr(values=parts):
-            for part in parts:
-                yield from _operands_of_node(part, stored)
+        case ast.Dict() | ast.Constant():  # No stored display equals the one of a constant.
+            yield Operand("display", type(node).__name__)
         case ast.FormattedValue(conversion=conversion) if conversion > 0:
             yield Operand("conversion", chr(conversion))
-        case ast.Constant():
-            yield Operand("display", "")
         case _:
             pass
+
+
+def _keys_of(node: Any) -> tuple[Any, ...]:
+    """Return the keywords of a call or the keys of a dict, if a compiler knows them all."""
+    if type(node) is ast.Call and all(each.arg for each in node.keywords):
+        return tuple(each.arg for each in node.keywords)
+    keys: list[Any] = node.keys if type(node) is ast.Dict else []
+    return tuple(key.value for key in keys) if {*map(type, keys)} == {ast.Constant} else ()

@@ -236,9 +236,11 @@ def copy_function(function: FunctionType) -> FunctionType:
     return twin
 
 
-def _rebuild_code(*arguments: Any) -> CodeType:
-    """Return a code object. Stored pickles name this function."""
-    return code_objects.rebuild(*arguments)
+def _rebuild_code(
+    make: Any, parts: tuple[Any, ...], filename: str, source: bytes, is_main: bool, python: str = ""
+) -> CodeType:
+    """Return a code object. Stored pickles name this function, and those of 0.1 lack `python`."""
+    return code_objects.rebuild(make, parts, filename, source, is_main, python)
 
 
 def _reduce_cached(function: Any) -> Any:

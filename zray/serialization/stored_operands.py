@@ -4,7 +4,7 @@ recompile.py compares them with a source text. Released versions never change th
 this module needs one new column for each new version of Python.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
@@ -42,13 +42,13 @@ _OPCODES = {
 """The opcodes of each kind of instruction in each version. Other instructions have no operand."""
 _COMPARISON_SHIFTS = (0, 4, 5, 5, 5)
 _COMMON_CONSTANTS = {7: None, 8: "", 9: True, 10: False, 11: -1}
-_COMPARISONS = ("Lt", "LtE", "Eq", "NotEq", "Gt", "GtE")
+COMPARISONS = ("Lt", "LtE", "Eq", "NotEq", "Gt", "GtE")
 _OPERATORS = (
     *("Add", "BitAnd", "FloorDiv", "LShift", "MatMult", "Mult", "Mod", "BitOr", "Pow", "RShift"),
     *("Sub", "Div", "BitXor"),
 ) * 2
 """By the argument of the instruction. The second half has the in-place forms."""
-_CACHE = 0
+_FILLER = 0
 """The opcode that fills the space after an instruction."""
 
 
@@ -105,7 +105,7 @@ def spans_of(code: Any, moved_by: int = 0) -> Iterator[Span | None]:
     # Any code object can decode the table, whose format is the same in all these versions.
     first_line = code.co_firstlineno + moved_by
     table = spans_of.__code__.replace(co_linetable=code.co_linetable, co_firstlineno=first_line)
-    positions: Iterator[Any] = table.co_positions()
+    positions: Iterable[Any] = table.co_positions()
     return (Span(*at) if at[3] and (at[0], at[2]) != (at[1], at[3]) else None for at in positions)
 
 
@@ -117,7 +117,7 @@ def operands_of(code: StoredCode, python: str, moved_by: int) -> Iterator[tuple[
     for span, opcode, byte in units:
         kind, argument = kinds.get(opcode, ""), high | byte
         high = argument << 8 if kind == "extended" else 0
-        if span is not None and opcode != _CACHE:
+        if span is not None and opcode != _FILLER:
             yield from ((span, each) for each in _operands(code, kind, argument, version))
 
 
@@ -138,7 +138,7 @@ def _operands(code: StoredCode, kind: str, argument: int, version: int) -> list[
         case "binary" if argument < len(_OPERATORS):
             return [Operand("operator", _OPERATORS[argument])]
         case "compare":
-            return [Operand("operator", _COMPARISONS[argument >> _COMPARISON_SHIFTS[version]])]
+            return [Operand("operator", COMPARISONS[argument >> _COMPARISON_SHIFTS[version]])]
         case "USub" | "Invert":
             return [Operand("operator", kind)]
         case "conversion":

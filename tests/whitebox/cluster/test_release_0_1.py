@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import zray
-from tests.cluster.stored_data import supply_source_here
+from tests.stored_data import supply_source_here
 from zray.actor import ActorHandle
 from zray.actors.values import ValueIO
 from zray.cli import replay

@@ -37,7 +37,7 @@ def skipping(rows):
     for row in rows:
         if row is None or f"{row!r}" in ("a", "b"):
             continue
-        yield sum(each for each in [row, 1]), rows[1:], "abc"[1:]
+        yield sum(each for each in [row, 1]), rows[1:], "abc"[1:], row[:, None]
 
 def countdown(start):
     yield from range(start, 0, -1)

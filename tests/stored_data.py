@@ -5,13 +5,19 @@ python3.14.
 """
 
 import os
+import sys
 from pathlib import Path
 
-from zray.serialization import code_objects
+from zray.serialization import code_objects, older_pickles
 
+PYTHON = "{}.{}".format(*sys.version_info)
 FIRST_PYTHON = "3.11"
 NO_SOURCE = "can't compile it, because it has no source file"
 """A part of the error for the code of a program that has run from stdin."""
+LATER_PYTHON = "from zray.protocol import version\nversion.PYTHON = '3.99'"
+"""A text for customize(), with which the code of this Python is foreign to a process."""
+LATER_PYTHON_IN_0_6 = "from zray.serialization import reducers\nreducers._PYTHON = '3.99'"
+load_older_pickle = older_pickles.loads
 
 _WITH_SOURCE = """
 from zray.protocol.code_ids import code_hash
