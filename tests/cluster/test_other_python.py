@@ -55,12 +55,12 @@ for kind in ("script", "keys", "module", "preload", "volatile", "no source", "vo
 """
 PROGRAM = Path(__file__).with_name("other_python_program.py").read_text()
 TALLY = """
-import collections, sys, zray
+import collections, os, sys, zray
 def zero():
     return 0
 class Tally:
     def __init__(self, key=None):
-        self.counts = collections.defaultdict(lambda: 0 * 1) if key != "plain" else {}
+        self.counts = collections.defaultdict(lambda: 0 * 1) if key in ("ann", None) else {}
     def add(self, word):
         self.counts[word] = self.counts.get(word, 0) + 1
         return self.counts[word]
@@ -78,6 +78,8 @@ for tally in (keys["ann"], keys["plain"], zray.remote(**options)(Tally).remote()
     except zray.exceptions.ZrayError as error:
         print("refused")
         print(error, file=sys.stderr)
+if sys.argv[1:] == ["fill"]:  # The rows move to the database, and the journal starts anew.
+    zray.get([keys[number].add.remote(os.urandom(20_000)) for number in range(400)])
 """
 SET_STATE = """def __setstate__(self, state):
         self.counts = collections.defaultdict(zero, state["counts"])"""
@@ -205,10 +207,10 @@ def upgrade(place, programs_of_0_6):
 
 @pytest.mark.parametrize("is_old", [False, True], ids=["0.7", "0.6"])
 def test_a_key_that_has_not_run_keeps_its_text_after_two_edits(upgrade, place, is_old):
-    assert upgrade.run(TALLY, is_old=is_old) == ["1", "1", "1"]
+    assert upgrade.run(TALLY, "fill", is_old=is_old) == ["1", "1", "1"]
     for count in ("2", "3"):
         edited = f"# Edit {count}.\n" + TALLY.replace("0 * 1", "7").replace('keys["ann"], ', "")
-        assert upgrade.run(edited) == [count, count]
+        assert upgrade.run(edited, "fill") == [count, count]
     later = {} if is_old else customize(place, LATER_PYTHON, "later")
     assert upgrade.run(TALLY.replace("0 * 1", "8"), env=later) == ["2", "4", "4"]
 

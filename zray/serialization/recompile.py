@@ -71,8 +71,8 @@ class CompiledText:
         self._nodes: dict[Span, list[ast.AST]] = {}
         self._loose = set[ast.AST]()
         """The nodes that a compiler may drop or rewrite, such as an annotation."""
-        self._string_lines = set[int]()
-        """The lines of the f-strings in which Python 3.11 has wrong positions."""
+        self._strings: list[Span] = []
+        """The f-strings, in which Python 3.11 has other positions."""
         self._variables = defaultdict[tuple[int, str], list[Span]](list)
         """The positions of each name in each line."""
         self._outer_iterables = set[Span]()
@@ -85,8 +85,8 @@ class CompiledText:
                 self._nodes.setdefault(span, []).append(node)
                 if type(node) is ast.Name:
                     self._variables[span.line, node.id].append(span)
-                if type(node) is ast.JoinedStr and span.line != span.end_line:
-                    self._string_lines.update(range(span.line, span.end_line + 1))
+                if type(node) is ast.JoinedStr:
+                    self._strings.append(span)
 
     def find(self, family: list[StoredCode], python: str) -> CodeType | None:
         """Return the code object that matches a stored one, or None if there is no single one.
@@ -125,10 +125,13 @@ class CompiledText:
             nodes = (self._nodes.get(span, [ast.Pass()])[-1] for span in own)
             results = {_literal_of(node) for node in nodes if type(node) is not ast.Pass}
             return results <= {constant(family[0].co_consts[-1]), constant(...)}
-        inexact_lines = self._string_lines if python == VERSIONS[0] else set[int]()
+        strings = self._strings if python == VERSIONS[0] else []
+        long_strings = (each for each in strings if each.line != each.end_line)
+        inexact_lines = {x for each in long_strings for x in range(each.line, each.end_line + 1)}
+        unknown = [x for x in operands if x not in self._nodes and x.line not in inexact_lines]
         return (
             (code.co_name.isidentifier() or not own.isdisjoint(operands))  # Lambdas share lines.
-            and all(span in self._nodes or span.line in inexact_lines for span in operands)
+            and all(any(string.contains(span) for string in strings) for span in unknown)
             and all(self._has_operands(span, stored) for span, stored in operands.items())
             and self._has_operations(own - operands.keys(), operands, inexact_lines)
         )

@@ -84,6 +84,10 @@ class Span(NamedTuple):
     column: int
     end_column: int
 
+    def contains(self, other: Span) -> bool:
+        starts = (self.line, self.column) <= (other.line, other.column)
+        return starts and (other.end_line, other.end_column) <= (self.end_line, self.end_column)
+
 
 class Operand(NamedTuple):
     """What one instruction names. An operator and a display have the name of their class in ast."""
