@@ -212,7 +212,9 @@ def test_a_key_that_has_not_run_keeps_its_text_after_two_edits(upgrade, place, i
         edited = f"# Edit {count}.\n" + TALLY.replace("0 * 1", "7").replace('keys["ann"], ', "")
         assert upgrade.run(edited, "fill") == [count, count]
     later = {} if is_old else customize(place, LATER_PYTHON, "later")
-    assert upgrade.run(TALLY.replace("0 * 1", "8"), env=later) == ["2", "4", "4"]
+    # The single actor has the same text, and would give it to the GCS.
+    only_keys = TALLY.replace("0 * 1", "8").replace(", zray.remote(**options)(Tally).remote()", "")
+    assert upgrade.run(only_keys, env=later) == ["2", "4"]
 
 
 def test_the_remedy_with_the_earlier_file_works(upgrade, place):
