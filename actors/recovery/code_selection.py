@@ -94,7 +94,8 @@ class CodeSelection:
             has_same_values = origin.captured in (0, version.captured)
             has_source = self._script is not None  # A notebook has none.
             # The hashes of a call's arguments cover the bytecode of its lambdas.
-            is_foreign = code_objects.has_foreign_code(self._contents.code[origin.class_id])
+            stored_class = self._contents.code.get(origin.class_id, b"")  # If it is durable.
+            is_foreign = code_objects.has_foreign_code(stored_class)
             self._is_edited = bool(is_edited) or is_foreign or not (has_same_values and has_source)
             return version
         if is_edited:

@@ -456,6 +456,9 @@ class RLock:
     def release(self) -> None:
         self._depth -= 1
 
+    def locked(self) -> bool:
+        return self._depth > 0
+
     def _is_owned(self) -> bool:
         return self._depth > 0 and self._owner is running.thread
 

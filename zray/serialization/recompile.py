@@ -124,7 +124,7 @@ class CompiledText:
         if not operands:  # Some versions keep no position for `lambda: 0`, or `def f(): pass`.
             nodes = (self._nodes.get(span, [ast.Pass()])[-1] for span in own)
             results = {_literal_of(node) for node in nodes if type(node) is not ast.Pass}
-            return results <= {constant(family[0].co_consts[-1]), constant(...)}
+            return results <= {*map(constant, family[0].co_consts[-1:]), constant(...)}
         strings = self._strings if python == VERSIONS[0] else []
         long_strings = (each for each in strings if each.line != each.end_line)
         inexact_lines = {x for each in long_strings for x in range(each.line, each.end_line + 1)}
