@@ -130,10 +130,11 @@ INTROSPECTION = {
     "zray/serialization/lazy_imports.py": ["cluster/test_lazy_imports.py"],
     "zray/serialization/pickler.py": ["zray/serialization/test_blob.py"],
     "zray/serialization/reducers.py": ["zray/serialization/test_blob.py"],
-    **{
-        f"zray/serialization/{name}.py": ["zray/serialization/test_foreign_code.py"]
-        for name in "code_objects foreign_code generated_methods recompile stored_operands".split()  # noqa: SIM905
-    },
+    "zray/serialization/code_objects.py": ["zray/serialization/test_foreign_code.py"],
+    "zray/serialization/foreign_code.py": ["zray/serialization/test_foreign_code.py"],
+    "zray/serialization/generated_methods.py": ["zray/serialization/test_foreign_code.py"],
+    "zray/serialization/recompile.py": ["zray/serialization/test_foreign_code.py"],
+    "zray/serialization/stored_operands.py": ["zray/serialization/test_foreign_code.py"],
     "zray/serialization/sentinels.py": ["zray/serialization/test_like_cloudpickle.py"],
     "zray/serialization/snapshots.py": ["zray/serialization/test_class_cache.py"],
     "zray/serialization/sources.py": ["zray/serialization/test_sources.py"],

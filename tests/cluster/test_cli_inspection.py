@@ -216,7 +216,7 @@ def test_status_fits_and_keeps_ids_on_one_line(busy: tuple[Place, str], columns:
     place, _straggler = busy
     text = shown(place, "status", columns=columns)
     tables = text[text.index("\nResources") :]
-    assert max(map(cell_len, tables.splitlines())) <= min(columns, 100)
+    assert max(map(cell_len, tables.splitlines())) <= min(columns, 100), tables
     for title in ("Devices", "Placement groups", "Actors", "Keyed actors", "Jobs"):
         assert f"\n{title}\n" in tables
     actors = json.loads(shown(place, "list", "actors", "--json", "--where=state=ALIVE"))["rows"]

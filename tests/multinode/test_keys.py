@@ -80,4 +80,5 @@ def test_keys_can_be_written_into_the_directory_of_a_running_node(place) -> None
     place.start("--head", "--keys", "keys")
     issued = place.run("keys", "issue", "guest", "--dir", "keys", "--out", str(place.node))
     assert issued.returncode == 0, issued.stderr
-    assert not [*place.folder.rglob("keys.json.lock")]
+    # The node takes that lock too for a moment, when it writes the list that the GCS has agreed.
+    wait_until(lambda: not [*place.folder.rglob("keys.json.lock")])

@@ -1,6 +1,7 @@
 """`zray-node status` and `zray-node why`, which print a node's replies as text or JSON."""
 
 import json
+import textwrap
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -417,6 +418,8 @@ def _show_usage(statuses: list[dict[str, Any]]) -> None:
 
 
 def _show_devices(devices: list[dict[str, Any]]) -> None:
+    from zray.cli.tables import terminal_width
+
     if not devices:
         return
     if len(devices) > _DEVICE_ROWS_MAX:
@@ -439,7 +442,8 @@ def _show_devices(devices: list[dict[str, Any]]) -> None:
         if note := row.get("usage_note"):
             nodes_by_note.setdefault(note, {})[row["node_id"]] = None
     for note, (first, *others) in nodes_by_note.items():
-        print(f" unknown on node {first}{f' and {len(others)} more' if others else ''}: {note}")
+        text = f"unknown on node {first}{f' and {len(others)} more' if others else ''}: {note}"
+        print(textwrap.fill(text, terminal_width(), initial_indent=" ", subsequent_indent=" "))
 
 
 def _usage_cells(device: dict[str, Any]) -> tuple[str, str]:

@@ -110,12 +110,9 @@ class CompiledText:
         return found[0] if len(bodies) == 1 else None
 
     def _fits(self, code: CodeType, family: list[StoredCode], python: str) -> bool:
-        moved_by, operands = code.co_firstlineno - family[0].co_firstlineno, _Operands()
+        moved_by = code.co_firstlineno - family[0].co_firstlineno
         try:
-            for each in family:
-                for span, operand in operands_of(each, python, moved_by):
-                    if self._is_part_of(each, span):
-                        operands.setdefault(span, set()).add(operand)
+            operands = self._operands_of(family, python, moved_by)
         except IndexError:  # Release 0.1 has run on another of its versions.
             return False
         matched = {nested for each in family for nested in nested_in(each)}
@@ -135,6 +132,14 @@ class CompiledText:
             and all(self._has_operands(span, stored) for span, stored in operands.items())
             and self._has_operations(own - operands.keys(), operands, inexact_lines)
         )
+
+    def _operands_of(self, family: list[StoredCode], python: str, moved_by: int) -> _Operands:
+        operands = _Operands()
+        for code in family:
+            for span, operand in operands_of(code, python, moved_by):
+                if self._is_part_of(code, span):
+                    operands.setdefault(span, set()).add(operand)
+        return operands
 
     def _is_part_of(self, code: CodeType | StoredCode, span: Span) -> bool:
         return code.co_name != "<genexpr>" or span not in self._outer_iterables
