@@ -90,7 +90,11 @@ class Span(NamedTuple):
 
 
 class Operand(NamedTuple):
-    """What one instruction names. An operator and a display have the name of their class in ast."""
+    """The name, constant or operator that one bytecode instruction uses.
+
+    For an operator or a container literal (a "display"), `text` is the name of its class in the
+    module ast, such as "Add" or "List".
+    """
 
     kind: str
     """One of "name", "second name", "constant", "operator", "conversion", "display" and ""."""
