@@ -106,4 +106,11 @@ VERSIONS = (
         "pass",
         _PYTHON + "keeps_their_state",
     ),
+    Fault(
+        "other Python: a function with another condition passes for the stored one",
+        "zray/serialization/stored_conditions.py",
+        "if not (is_inside or (own and own.contains(following))):",
+        "if False:",
+        "tests/zray/serialization/test_foreign_code.py -k deciding",
+    ),
 )

@@ -33,6 +33,7 @@ Code that is pickled by value:
     sources.py            reads source text, and shows it in the tracebacks of workers
     recompile.py          finds the code of another Python in its source text
     stored_operands.py    reads the names, constants and operators of that code
+    stored_conditions.py  compares its jumps with the conditions of the text
     foreign_code.py       the placeholders and the error for such code without a text
     generated_methods.py  generates the methods of dataclasses and the like again
     older_pickles.py      loads the values of an older standard library

@@ -3,8 +3,8 @@
 The text has the hash that was stored with the code. That is no proof yet: releases before 0.7 have
 recorded the hash of the file at each commit, even for a lambda from before an edit. A function
 therefore matches only if the stored instructions fit its syntax tree. Each has the position of a
-node and that node's name, literal or operator, and each operation of the function has one. The
-function may have moved to another line.
+node and that node's name, literal or operator, each operation of the function has one, and the
+jumps fit the conditions. The function may have moved to another line.
 
 The check reads no bytecode of this Python, so new optimizations of the compiler cannot fail it.
 """
@@ -24,14 +24,16 @@ from typing import Any
 
 from zray.protocol import knobs
 
+from .stored_conditions import Conditions
 from .stored_operands import (
-    COMPARISONS,
     VERSIONS,
+    Instruction,
     Operand,
     Span,
     StoredCode,
     constant,
-    operands_of,
+    instructions_of,
+    span_of,
     spans_of,
 )
 
@@ -45,7 +47,6 @@ _KINDS = (
 _VERSION_SCOPES = re.compile(r"(<(list|set|dict)comp>|<locals>|<generic parameters of \w+>)\.")
 """The parts of a qualified name that differ between versions."""
 _OPERATIONS = (ast.Name, ast.Attribute, ast.Call, ast.Subscript, ast.BinOp)
-"""Each version gives these nodes an instruction, unless it folds them into a constant."""
 _LITERAL_PARTS = (
     *(ast.Constant, ast.Tuple, ast.List, ast.Set, ast.Slice, ast.Subscript, ast.BinOp),
     *(ast.UnaryOp, ast.operator, ast.unaryop, ast.Load),
@@ -87,6 +88,7 @@ class CompiledText:
                     self._variables[span.line, node.id].append(span)
                 if type(node) is ast.JoinedStr:
                     self._strings.append(span)
+        self._conditions = Conditions(tree, self._variables)
 
     def find(self, family: list[StoredCode], python: str) -> CodeType | None:
         """Return the code object that matches a stored one, or None if there is no single one.
@@ -112,16 +114,18 @@ class CompiledText:
     def _fits(self, code: CodeType, family: list[StoredCode], python: str) -> bool:
         moved_by = code.co_firstlineno - family[0].co_firstlineno
         try:
-            operands = self._operands_of(family, python, moved_by)
+            instructions = [[*instructions_of(each, python, moved_by)] for each in family]
         except IndexError:  # Release 0.1 has run on another of its versions.
             return False
+        operands = self._operands_of(family, instructions)
         matched = {nested for each in family for nested in nested_in(each)}
         codes = (code, *(each for each in nested_in(code) if each not in matched))
         own = {x for each in codes for x in spans_of(each) if x and self._is_part_of(each, x)}
         if not operands:  # Some versions keep no position for `lambda: 0`, or `def f(): pass`.
-            nodes = (self._nodes.get(span, [ast.Pass()])[-1] for span in own)
-            results = {_literal_of(node) for node in nodes if type(node) is not ast.Pass}
-            return results <= {*map(constant, family[0].co_consts[-1:]), constant(...)}
+            return self._results_at(own) <= {
+                *map(constant, family[0].co_consts[-1:]),
+                constant(...),
+            }
         strings = self._strings if python == VERSIONS[0] else []
         long_strings = (each for each in strings if each.line != each.end_line)
         inexact_lines = {x for each in long_strings for x in range(each.line, each.end_line + 1)}
@@ -131,15 +135,21 @@ class CompiledText:
             and all(any(string.contains(span) for string in strings) for span in unknown)
             and all(self._has_operands(span, stored) for span, stored in operands.items())
             and self._has_operations(own - operands.keys(), operands, inexact_lines)
+            and all(map(self._conditions.allow, instructions))
         )
 
-    def _operands_of(self, family: list[StoredCode], python: str, moved_by: int) -> _Operands:
-        operands = _Operands()
-        for code in family:
-            for span, operand in operands_of(code, python, moved_by):
-                if self._is_part_of(code, span):
-                    operands.setdefault(span, set()).add(operand)
-        return operands
+    def _results_at(self, spans: set[Span]) -> set[Operand | None]:
+        """Return the constants of the expressions at some positions, and None for any other."""
+        nodes = (self._nodes.get(span, [ast.Pass()])[-1] for span in spans)
+        return {_literal_of(node) for node in nodes if type(node) is not ast.Pass}
+
+    def _operands_of(self, family: list[StoredCode], codes: list[list[Instruction]]) -> _Operands:
+        found = _Operands()
+        for code, instructions in zip(family, codes, strict=True):
+            for span, _kind, _argument, operands in instructions:
+                if span is not None and self._is_part_of(code, span):
+                    found.setdefault(span, set()).update(operands)
+        return found
 
     def _is_part_of(self, code: CodeType | StoredCode, span: Span) -> bool:
         return code.co_name != "<genexpr>" or span not in self._outer_iterables
@@ -158,6 +168,12 @@ class CompiledText:
         expected = (each for node in nodes for each in _operands_of_node(node, stored))
         return all(each in stored or each.kind not in kinds for each in expected)
 
+    def _has_instruction(self, node: ast.AST) -> bool:
+        """Return whether each version gives a node an instruction, unless it folds a constant."""
+        if type(node) is ast.UnaryOp:
+            return not (node in self._conditions.without_value or node.operand in self._loose)
+        return isinstance(node, _OPERATIONS) and node not in self._loose
+
     def _has_operations(self, spans: set[Span], operands: _Operands, skipped: set[int]) -> bool:
         """Return whether stored code explains the operations at positions that it lacks."""
         seconds = {
@@ -168,7 +184,7 @@ class CompiledText:
         }
         for span in spans:
             for node in self._nodes.get(span, ()):
-                if not isinstance(node, _OPERATIONS) or node in self._loose or span.line in skipped:
+                if not self._has_instruction(node) or span.line in skipped:
                     continue
                 is_second = type(node) is ast.Name and (span.line, node.id) in seconds
                 is_elsewhere = any(each in operands for each in _spans_of_node(node))
@@ -218,11 +234,9 @@ def _spans_of_node(node: Any) -> Iterator[Span]:
     """Yield the positions that the instructions of a node may have."""
     if not hasattr(node, "end_lineno"):
         return
-    span = Span(node.lineno, node.end_lineno, node.col_offset, node.end_col_offset)
-    yield span
+    yield (span := span_of(node))
     if type(node) is ast.DictComp and node.value is not None:
-        key, value = next(_spans_of_node(node.key)), next(_spans_of_node(node.value))
-        yield value._replace(line=key.line, column=key.column)
+        yield span_of(node.key, node.value)
     attribute = node.func if type(node) is ast.Call else node
     if type(attribute) is ast.Attribute and attribute.end_lineno != node.lineno:
         # In a chain of several lines, the position begins at the name of the attribute.
@@ -237,8 +251,15 @@ def _loose_parts(node: Any) -> Iterator[ast.AST]:
     parts = [getattr(node, "test", None), node.value if type(node) is ast.Expr else None]
     parts += node.values if type(node) is ast.BoolOp else ()
     yield from (part for part in parts if part is not None and _is_literal(part))
-    if type(node) is ast.Name and node.id == "__debug__":
-        yield node
+    match node:
+        case ast.Name("__debug__"):
+            yield node
+        case ast.UnaryOp(
+            ast.Not(), ast.Compare(ops=[ast.Is() | ast.IsNot() | ast.In() | ast.NotIn()])
+        ):
+            yield node.operand  # It may become the opposite comparison.
+        case _:
+            pass
     containers = [getattr(node, "iter", None), *getattr(node, "comparators", ())]
     yield from (each for each in containers if type(each) is ast.List and not _is_literal(each))
 
@@ -300,8 +321,7 @@ def _names_and_operators(node: ast.AST) -> Iterator[Operand]:
             if type(operator) is not ast.Not:
                 yield Operand("operator", type(operator).__name__)
         case ast.Compare(ops=operators):
-            names = (type(each).__name__ for each in operators)
-            yield from (Operand("operator", name) for name in names if name in COMPARISONS)
+            yield from (Operand("operator", type(each).__name__) for each in operators)
         case ast.List(elts=items) | ast.Tuple(elts=items) | ast.Set(elts=items):
             if ast.Starred not in map(type, items):
                 yield Operand("display", type(node).__name__)

@@ -25,7 +25,7 @@ _OPCODES = {
         "92 109 114 115",
     ),
     "flagged name": ("116", "106 116", "82 91", "80 92", "79 91"),
-    "constant": ("100 172", "100 121 172", "83 103", "82", "81"),
+    "constant": ("100 172", "100 172", "83", "82", "81"),
     "small": ("", "", "", "94", "93"),
     "common": ("", "", "", "81", "80"),
     "binary": ("122", "122", "45", "44", "42"),
@@ -37,12 +37,23 @@ _OPCODES = {
     "Dict": ("105 156", "105 156", "46 48", "47", "45"),
     "Set": ("104", "104", "49", "48", "46"),
     "Tuple": ("102", "102", "52", "51", "49"),
+    "if true": ("112 115 176", "115", "100", "103", "102"),
+    "if false": ("111 114 175", "114", "97", "100", "99"),
+    "if none": ("129 174", "129", "98", "101", "100"),
+    "if not none": ("128 173", "128", "99", "102", "101"),
+    "back": ("140", "140", "77", "75", "74"),
+    "exit": ("83 110 119", "83 110 119", "36 79 102", "35 77 105", "33 76 104"),
+    "raise": ("130", "130", "101", "104", "103"),
+    "not taken": ("", "", "", "28", "26"),
+    "returned constant": ("", "121", "103", "", ""),
+    "Is": ("117", "117", "76", "74", "73"),
+    "In": ("118", "118", "59", "57", "55"),
     "extended": ("144", "144", "71", "69", "67"),
 }
 """The opcodes of each kind of instruction in each version. Other instructions have no operand."""
 _COMPARISON_SHIFTS = (0, 4, 5, 5, 5)
 _COMMON_CONSTANTS = {7: None, 8: "", 9: True, 10: False, 11: -1}
-COMPARISONS = ("Lt", "LtE", "Eq", "NotEq", "Gt", "GtE")
+_COMPARISONS = ("Lt", "LtE", "Eq", "NotEq", "Gt", "GtE")
 _OPERATORS = (
     *("Add", "BitAnd", "FloorDiv", "LShift", "MatMult", "Mult", "Mod", "BitOr", "Pow", "RShift"),
     *("Sub", "Div", "BitXor"),
@@ -101,6 +112,12 @@ class Operand(NamedTuple):
     text: str = ""
 
 
+def span_of(first: Any, last: Any = None) -> Span:
+    """Return the position of a node of the syntax tree, or the one from that node to another."""
+    last = last or first
+    return Span(first.lineno, last.end_lineno, first.col_offset, last.end_col_offset)
+
+
 def constant(value: Any) -> Operand:
     """Return the operand for a constant. The order of a set does not count."""
     return Operand(
@@ -117,16 +134,26 @@ def spans_of(code: Any, moved_by: int = 0) -> Iterator[Span | None]:
     return (Span(*at) if at[3] and (at[0], at[2]) != (at[1], at[3]) else None for at in positions)
 
 
-def operands_of(code: StoredCode, python: str, moved_by: int) -> Iterator[tuple[Span, Operand]]:
-    """Yield the operands of the instructions that have a position, with that position."""
+class Instruction(NamedTuple):
+    """One instruction of stored code."""
+
+    span: Span | None
+    kind: str
+    """Its row in _OPCODES, or ""."""
+    argument: int
+    operands: list[Operand]
+
+
+def instructions_of(code: StoredCode, python: str, moved_by: int) -> Iterator[Instruction]:
+    """Yield the instructions of stored code, as if its function had moved by some lines."""
     version, high = VERSIONS.index(python), 0
     kinds = {int(each): kind for kind, row in _OPCODES.items() for each in row[version].split()}
     units = zip(spans_of(code, moved_by), code.co_code[::2], code.co_code[1::2], strict=False)
     for span, opcode, byte in units:
         kind, argument = kinds.get(opcode, ""), high | byte
         high = argument << 8 if kind == "extended" else 0
-        if span is not None and opcode != _FILLER:
-            yield from ((span, each) for each in _operands(code, kind, argument, version))
+        if opcode != _FILLER:
+            yield Instruction(span, kind, argument, _operands(code, kind, argument, version))
 
 
 def _operands(code: StoredCode, kind: str, argument: int, version: int) -> list[Operand]:
@@ -137,7 +164,7 @@ def _operands(code: StoredCode, kind: str, argument: int, version: int) -> list[
             return [*map(Operand, ("name", "second name"), (names[index] for index in indices))]
         case "name" | "flagged name":
             return [Operand("name", code.co_names[argument >> (kind != "name")])]
-        case "constant":
+        case "constant" | "returned constant":
             return [constant(code.co_consts[argument])]
         case "small":
             return [constant(argument)]
@@ -146,7 +173,9 @@ def _operands(code: StoredCode, kind: str, argument: int, version: int) -> list[
         case "binary" if argument < len(_OPERATORS):
             return [Operand("operator", _OPERATORS[argument])]
         case "compare":
-            return [Operand("operator", COMPARISONS[argument >> _COMPARISON_SHIFTS[version]])]
+            return [Operand("operator", _COMPARISONS[argument >> _COMPARISON_SHIFTS[version]])]
+        case "Is" | "In":
+            return [Operand("operator", {"Is": "IsNot", "In": "NotIn"}[kind] if argument else kind)]
         case "USub" | "Invert":
             return [Operand("operator", kind)]
         case "conversion":

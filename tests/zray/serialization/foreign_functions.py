@@ -39,6 +39,14 @@ def skipping(rows):
             continue
         yield sum(each for each in [row, 1]), rows[1:], "abc"[1:], row[:, None]
 
+def deciding(a, b):
+    assert b is not None
+    if     a or  any(each for each in b if not each):
+        return     a, a and b, a in b
+    if not a in b:
+        return [each for each in b if each is     None]
+    return a if     b else 0
+
 def countdown(start):
     yield from range(start, 0, -1)
 """

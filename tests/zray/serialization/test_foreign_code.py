@@ -22,7 +22,7 @@ STORED = pickle.loads(FIXTURE.read_bytes())
 STORED["3.99"] = STORED.pop(PYTHON)  # This makes the code of this Python foreign too.
 each_python = pytest.mark.parametrize("python", STORED)
 NAMES = ["ZERO", "ONE", "EMPTY", "SCALE", "IS_SMALL", "LABEL", "LAST", "ADDERS", "CURRIED"]
-NAMES += ["JOINED", "RANGED", "totals", "skipping", "countdown"]
+NAMES += ["JOINED", "RANGED", "totals", "skipping", "deciding", "countdown"]
 """The functions of the text, in the order of their code objects."""
 CONSTANTS = 7
 
@@ -94,6 +94,16 @@ def test_each_function_is_the_one_that_this_python_compiles(python, text):
         ("skipping", "row!r", "row!s"),
         ("skipping", '("a", "b")', '("a", "c")'),
         ("skipping", "rows[1:],", "rows[:1],"),
+        ("deciding", "b is not None", "b is     None"),
+        ("deciding", "if     a or", "if not a or"),
+        ("deciding", "a or  any", "a and any"),
+        ("deciding", "if not each", "if     each"),
+        ("deciding", "return     a", "return not a"),
+        ("deciding", "a and b", "a or  b"),
+        ("deciding", "b, a in b", "b, a is b"),
+        ("deciding", "if not a in b", "if     a in b"),
+        ("deciding", "each is     None", "each is not None"),
+        ("deciding", "if     b else", "if not b else"),
         ("totals", "0 < row", "1 < row"),
         ("totals", "row % 2", "row % 3"),
         ("countdown", "start, 0, -1", "start, -1, 0"),
