@@ -146,7 +146,7 @@ class CompiledText:
     def _operands_of(self, family: list[StoredCode], codes: list[list[Instruction]]) -> _Operands:
         found = _Operands()
         for code, instructions in zip(family, codes, strict=True):
-            for span, _kind, _argument, operands in instructions:
+            for span, _kind, _argument, operands, _offset in instructions:
                 if span is not None and self._is_part_of(code, span):
                     found.setdefault(span, set()).update(operands)
         return found

@@ -13,7 +13,7 @@ from .stored_operands import Instruction, Span, span_of
 
 _FALLS_THROUGH = {"if true": False, "if false": True, "if none": False, "if not none": True}
 """The result of its test for which each kind of jump is not taken."""
-_EXITS = ("exit", "raise", "returned constant", *_FALLS_THROUGH)
+_EXITS = ("forward", "exit", "raise", "returned constant", *_FALLS_THROUGH)
 _TEST_DISTANCE = 3
 """The instructions from a test to its jump: the test, a copy of its result and a conversion."""
 
@@ -109,7 +109,7 @@ class Conditions:
                 continue
             result, following = self._continuation(instructions[index:], tested)
             # A compiler turns `not a in b` into `a not in b`, and keeps the position of `a in b`.
-            for span, kind, argument, _operands in earlier:
+            for span, kind, argument, *_rest in earlier:
                 if span == tested and kind in ("Is", "In") and tested in self._negations:
                     result ^= bool(argument) != self._negations[tested]
             own, opposite = tests[tested][result], tests[tested][not result]
@@ -123,7 +123,7 @@ class Conditions:
 
     def _last_test(self, earlier: list[Instruction], tests: dict[Span, _Targets]) -> Span | None:
         """Return the position of the condition that these instructions have computed last."""
-        for span, kind, _argument, operands in reversed(earlier):
+        for span, kind, _argument, operands, _offset in reversed(earlier):
             if kind == "pair" and span is not None:  # The second variable has no position.
                 namesakes = self._variables.get((span.line, operands[1].text), ())
                 return min(
@@ -137,12 +137,16 @@ class Conditions:
 
     def _continuation(self, code: Sequence[Instruction], tested: Span) -> tuple[bool, Span | None]:
         """Return one result of the test of the first instruction, and its next position."""
-        result = _FALLS_THROUGH[code[0].kind]
-        for span, kind, *_rest in code[1:]:
+        result, resumes_at = _FALLS_THROUGH[code[0].kind], 0
+        for span, kind, argument, _operands, offset in code[1:]:
+            if offset < resumes_at:
+                continue
             if kind == "back" and span not in self._continues:
                 result = not result  # The jump only skips this instruction, which repeats a loop.
             elif span is not None and (kind == "raise" or not span.contains(tested)):
                 return result, span
+            elif kind == "forward":  # A chain of comparisons ends with such a jump.
+                resumes_at = offset + 1 + argument
             elif kind in _EXITS:
                 break
         return result, None

@@ -42,7 +42,8 @@ _OPCODES = {
     "if none": ("129 174", "129", "98", "101", "100"),
     "if not none": ("128 173", "128", "99", "102", "101"),
     "back": ("140", "140", "77", "75", "74"),
-    "exit": ("83 110 119", "83 110 119", "36 79 102", "35 77 105", "33 76 104"),
+    "forward": ("110", "110", "79", "77", "76"),
+    "exit": ("83 119", "83 119", "36 102", "35 105", "33 104"),
     "raise": ("130", "130", "101", "104", "103"),
     "not taken": ("", "", "", "28", "26"),
     "returned constant": ("", "121", "103", "", ""),
@@ -142,6 +143,8 @@ class Instruction(NamedTuple):
     """Its row in _OPCODES, or ""."""
     argument: int
     operands: list[Operand]
+    offset: int
+    """Its position in the bytecode, in the units of two bytes that a jump counts."""
 
 
 def instructions_of(code: StoredCode, python: str, moved_by: int) -> Iterator[Instruction]:
@@ -149,11 +152,12 @@ def instructions_of(code: StoredCode, python: str, moved_by: int) -> Iterator[In
     version, high = VERSIONS.index(python), 0
     kinds = {int(each): kind for kind, row in _OPCODES.items() for each in row[version].split()}
     units = zip(spans_of(code, moved_by), code.co_code[::2], code.co_code[1::2], strict=False)
-    for span, opcode, byte in units:
+    for offset, (span, opcode, byte) in enumerate(units):
         kind, argument = kinds.get(opcode, ""), high | byte
         high = argument << 8 if kind == "extended" else 0
         if opcode != _FILLER:
-            yield Instruction(span, kind, argument, _operands(code, kind, argument, version))
+            operands = _operands(code, kind, argument, version)
+            yield Instruction(span, kind, argument, operands, offset)
 
 
 def _operands(code: StoredCode, kind: str, argument: int, version: int) -> list[Operand]:

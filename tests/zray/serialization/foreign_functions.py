@@ -43,6 +43,8 @@ def deciding(a, b):
     assert b is not None
     if     a or  any(each for each in b if not each):
         return     a, a and b, a in b
+    if     0 < a < 9:
+        a += 1
     if not a in b:
         return [each for each in b if each is     None]
     return a if     b else 0

@@ -99,6 +99,7 @@ def test_each_function_is_the_one_that_this_python_compiles(python, text):
         ("deciding", "a or  any", "a and any"),
         ("deciding", "if not each", "if     each"),
         ("deciding", "return     a", "return not a"),
+        ("deciding", "if     0 < a", "if not 0 < a"),
         ("deciding", "a and b", "a or  b"),
         ("deciding", "b, a in b", "b, a is b"),
         ("deciding", "if not a in b", "if     a in b"),
