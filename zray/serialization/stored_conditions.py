@@ -7,6 +7,7 @@ lead there for the other result.
 
 import ast
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from .stored_operands import Instruction, Span, span_of
@@ -14,6 +15,8 @@ from .stored_operands import Instruction, Span, span_of
 _FALLS_THROUGH = {"if true": False, "if false": True, "if none": False, "if not none": True}
 """The result of its test for which each kind of jump is not taken."""
 _EXITS = ("forward", "exit", "raise", "returned constant", *_FALLS_THROUGH)
+_NOT_IMPLEMENTED = ("common", 1)
+"""This instruction loads the exception that the compiler's own code for annotations raises."""
 _TEST_DISTANCE = 3
 """The instructions from a test to its jump: the test, a copy of its result and a conversion."""
 
@@ -40,6 +43,9 @@ class Conditions:
         self._negations: dict[Span, bool] = {}
         """Whether each test of identity or membership is `is not` or `not in`."""
         self._continues = set[Span]()
+        self._raises = set[Span]()
+        """The raise statements, and the assertions that are not constant."""
+        self._raising_lines = set[int]()
         self.without_value = set[ast.AST]()
         """The logical operators that need no instruction, because they only decide a jump."""
         for node in ast.walk(tree):  # It visits the outer nodes first, which know more.
@@ -50,6 +56,11 @@ class Conditions:
                     self._add_test(test, _Targets(span_of(orelse), span_of(body)))
                 case ast.Assert(test):
                     self._add_test(test, _Targets(span_of(node), None))
+                    self._raises.update(() if type(test) is ast.Constant else [span_of(node)])
+                    self._raising_lines.update(range(node.lineno, span_of(node).end_line + 1))
+                case ast.Raise():
+                    self._raises.add(span_of(node))
+                    self._raising_lines.add(node.lineno)
                 case ast.match_case(guard=ast.expr() as test, body=body):
                     self._add_test(test, _Targets(None, _span_of_block(body)))
                 case (
@@ -119,7 +130,20 @@ class Conditions:
             is_inside = following != tested and tested.contains(following)
             if not (is_inside or (own and own.contains(following))):
                 return False
-        return True
+        return self._has_same_raises(instructions)
+
+    def _has_same_raises(self, instructions: list[Instruction]) -> bool:
+        """Return False if the text has `return x` where the code has `assert x`, or the reverse."""
+        raises = [
+            each.span
+            for previous, each in pairwise(instructions)
+            if each.kind == "raise" and each.span
+            if (previous.kind, previous.argument) != _NOT_IMPLEMENTED
+        ]
+        statements = self._raises.intersection(each.span for each in instructions)
+        return all(span.line in self._raising_lines for span in raises) and all(
+            any(map(statement.contains, raises)) for statement in statements
+        )
 
     def _last_test(self, earlier: list[Instruction], tests: dict[Span, _Targets]) -> Span | None:
         """Return the position of the condition that these instructions have computed last."""
