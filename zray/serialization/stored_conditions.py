@@ -44,7 +44,7 @@ class Conditions:
         """Whether each test of identity or membership is `is not` or `not in`."""
         self._continues = set[Span]()
         self._raises = set[Span]()
-        """The raise statements, and the assertions that are not constant."""
+        """The raise statements, and the assertions with a variable, which no compiler drops."""
         self._raising_lines = set[int]()
         self.without_value = set[ast.AST]()
         """The logical operators that need no instruction, because they only decide a jump."""
@@ -56,7 +56,8 @@ class Conditions:
                     self._add_test(test, _Targets(span_of(orelse), span_of(body)))
                 case ast.Assert(test):
                     self._add_test(test, _Targets(span_of(node), None))
-                    self._raises.update(() if type(test) is ast.Constant else [span_of(node)])
+                    if ast.Name in map(type, ast.walk(test)):
+                        self._raises.add(span_of(node))
                     self._raising_lines.update(range(node.lineno, span_of(node).end_line + 1))
                 case ast.Raise():
                     self._raises.add(span_of(node))

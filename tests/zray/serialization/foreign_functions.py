@@ -41,6 +41,7 @@ def skipping(rows):
 
 def deciding(a, b):
     assert b is not None
+    assert not False
     if     a or  any(each for each in b if not each):
         return     a, a and b, a in b
     if     0 < a < 9:
