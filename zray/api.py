@@ -332,7 +332,9 @@ def _find_actor(name: str, namespace: str | None, shard_counts: dict[bytes, int]
     return handle
 
 
-def upgrade(actor: Any, cls: Any, *, drain_timeout: float = UPGRADE_DRAIN_S) -> None:
+def upgrade(
+    actor: Any, cls: Any, *, drain_timeout: float = UPGRADE_DRAIN_S, cancel_tasks: bool = False
+) -> None:
     """Move a running actor, a group or KeyedActors to a new class, and wait for that.
 
     The actor first runs the calls that this process has already sent. Its state is then pickled,
@@ -340,20 +342,24 @@ def upgrade(actor: Any, cls: Any, *, drain_timeout: float = UPGRADE_DRAIN_S) -> 
     queued calls, its options and all handles stay valid. This handle and later ones have the new
     methods. A group also gives the new class to the members that it creates later.
 
-    An async or threaded actor finishes its running calls, while later calls wait. Its background
-    tasks and threads are stopped, and the new class starts them again.
+    An async or threaded actor finishes its running calls, while later calls wait. The running
+    class's __zray_stop__ then ends its background tasks and threads, and the new class starts them
+    again. Without that hook, the upgrade fails if such work is left.
 
     Args:
         drain_timeout: the upgrade of an async or threaded actor fails if none of its running calls
             finishes for this many seconds. KeyedActors run such calls again with the new class, or
-            wait three times as long for one that has called a journaled actor or begun a step.
+            wait three times as long for one that has called a journaled actor or begun a step. It
+            is also the time limit of __zray_stop__.
+        cancel_tasks: cancel the background work even if the running class has no __zray_stop__, or
+            that hook fails. What the work holds may be lost.
 
     Raises:
         UpgradeError: the upgrade has failed, and the actor goes on with its old class.
     """
     from zray.actor.upgrade import upgrade_actor
 
-    upgrade_actor(actor, cls, drain_timeout)
+    upgrade_actor(actor, cls, drain_timeout, cancel_tasks)
 
 
 # init(), is_initialized() and shutdown() are listed because stored pickles may name them here.

@@ -199,7 +199,7 @@ class KeyedActors:
         for shard in self._shards:
             kill(shard, no_restart=False, delete_state=delete_state)
 
-    def _upgrade_group(self, cls: Any, drain_timeout_s: float) -> None:
+    def _upgrade_group(self, cls: Any, drain_timeout_s: float, cancels_tasks: bool) -> None:
         """Upgrade one shard after the other, so that faulty code stops at the first that fails."""
         from zray.actor.upgrade import apply_upgrade, prepare_upgrade
         from zray.actors.keyed.shard import shard_class
@@ -210,7 +210,7 @@ class KeyedActors:
         spec, _captured = prepare_upgrade(self._shards[0], new_class, drain_timeout_s)
         for index, shard in enumerate(self._shards):
             try:
-                apply_upgrade(shard, spec)
+                apply_upgrade(shard, spec, cancels_tasks)
             except errors.UpgradeError as error:
                 if not index:
                     raise

@@ -17,6 +17,7 @@ Files (P = pure state machine, S = does I/O):
     suspects.py        P  finds a waiting call that keeps killing the shard
     key_methods.py     S  resolves the methods of the user's class
     activations.py     S  loads, saves and evicts the instances of keys
+    key_stops.py       S  gives the keys their last turns
     items.py           S  writes the rows of stored collections
     item_reader.py     S  reads those rows
     undo_log.py        P  keeps their old versions for read-only methods

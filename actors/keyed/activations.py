@@ -1,6 +1,7 @@
 """Loads, saves and evicts the instances of a shard's keys.
 
-An instance is pickled after each of its turns, so evicting an idle one loses nothing.
+An instance is pickled after each of its turns, so evicting an idle one loses nothing. One with
+background work first gets a last turn, and stays in memory unless its class has __zray_stop__.
 
 A timer from a start hook is not stored, because each activation sets it again. While such a timer
 is pending, a row marks its key, and every new incarnation of the shard activates the marked keys.
@@ -8,6 +9,7 @@ is pending, a row marks its key, and every new incarnation of the shard activate
 
 import inspect
 import sys
+import threading
 from collections.abc import Callable
 from functools import partial
 from types import FunctionType
@@ -17,14 +19,24 @@ from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import knobs
 from zray.serialization.blob import PLAIN
+from zray.serialization.containers import CONTAINERS
 from zray.serialization.instance_state import EncodedState, is_reloaded
 from zray.serialization.routing_keys import unpack_key
-from zray.serialization.start_hook import Transient, run_start_hook
+from zray.serialization.start_hook import (
+    START_HOOK,
+    STOP_HOOK,
+    Transient,
+    has_start_hook,
+    has_stop_hook,
+    run_start_hook,
+)
 from zray.stored_collections import StoredCollection
 
-from ..methods.consumers import Work
+from ..method_warnings import warn_once
+from ..methods.background_work import Work, describe, is_running, owned_by, shared_tasks
 from ..methods.dispatcher import Dispatcher
-from ..methods.unfinished_work import unfinished_tasks
+from ..methods.stop_hook import ADVICE, Stop, Stopper, some_of
+from ..recovery.recorded_clocks import monotonic as _now
 from .database import GENERATORS, HOOK_TIMER, state_in, state_row
 from .fibers import Fibers
 from .items import Items
@@ -32,7 +44,7 @@ from .key_random import KeyRandom
 from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .timers import KeyTimer, KeyTimers
-from .turn import NOTHING_STORED, REACTIVATE, ActiveKey, Turn
+from .turn import NOTHING_STORED, REACTIVATE, STOP, ActiveKey, Turn
 
 if TYPE_CHECKING:
     from .stored_refs import Ref
@@ -48,6 +60,8 @@ _UNPICKLED_RATIO = 10
 _NO_TRANSIENTS = Transient()
 _EVICTION_STEPS = knobs.tunes(4)
 """The keys that one activation tries to evict."""
+_RETRY_S = 30.0
+"""The pause after a failed __zray_stop__, and the time until a shard reports keys without one."""
 
 
 class Activations:
@@ -63,6 +77,8 @@ class Activations:
         random: KeyRandom,
         items: Items,
         new_key: Callable[[bytes], ActiveKey],
+        *,
+        may_refuse: bool,
     ) -> None:
         self._dispatcher, self._store, self._queue = dispatcher, store, queue
         self._fibers, self._timers, self._random = fibers, timers, random
@@ -71,8 +87,13 @@ class Activations:
         self._hub, self.keys = fibers.hub, queue.keys
         self._nbytes = 0
         cls = store.instance_class
-        self._has_resources = _has_reducer(cls) or hasattr(cls, "__ray_shutdown__")
+        self._has_end_hook = hasattr(cls, "__ray_shutdown__") or hasattr(cls, STOP_HOOK)
+        self._has_resources = _has_reducer(cls) or self._has_end_hook
         """Whether any key has had objects that its state leaves out."""
+        self._may_refuse = may_refuse
+        """False for a class that an earlier release has stored, which no edit can repair."""
+        self._unsavable: set[tuple[str, type]] = set()
+        """The undeclared attributes from __zray_start__ that have passed the check, with types."""
 
     def find(self, packed: bytes) -> ActiveKey:
         """Return the record of a key. Its instance is loaded only in a turn."""
@@ -99,10 +120,10 @@ class Activations:
                 return
             knobs.reached("_ACTIVE_BYTES_MAX")
             key = next(iter(self.keys.values()))
-            if key.is_busy or self._has_background_work(key):
+            if key.is_busy or self._must_stay(key):
                 self.keys.move_to_end(key.packed)
             elif self.needs_last_turn(key):
-                self._queue.unload_in_turn(key)
+                self._queue.add_own_turn(key, STOP, Stop(may_refuse=True, patience_s=0.0))
             else:
                 activation = key.activation
                 self.unload(key)
@@ -110,29 +131,44 @@ class Activations:
                     activation.variables = self._hub.variables
                 del self.keys[key.packed]
 
-    def _has_background_work(self, key: ActiveKey) -> bool:
-        """Return whether an idle key has work that its next activation would not start again."""
-        tasks = key.activation and key.activation.tasks
-        if not (tasks or key.hook_timers):
+    def _must_stay(self, key: ActiveKey) -> bool:
+        """Return whether an idle key has a timer of its start hook, or work that may not end."""
+        if key.hook_timers and any(each in self._session.timers for each in key.hook_timers):
+            return True
+        activation = key.activation
+        if activation is None or not (activation.tasks or activation.threads):
             return False
-        has_task = any(each.is_of_call for each in tasks.values()) if tasks else False
-        has_timer = any(each in self._session.timers for each in key.hook_timers)
-        return has_task or has_timer or bool(self.unfinished_tasks(key, with_open_ended=True))
+        if has_stop_hook(key.value):
+            return activation.refused_at is not None and _now() < activation.refused_at + _RETRY_S
+        if activation.refused_at is None:
+            if not self.work_of(key):
+                return False
+            activation.refused_at = _now()
+        elif _now() > activation.refused_at + _RETRY_S:
+            warn_once(
+                f"the keys of {self._store.instance_class.__name__} stay in memory while they have"
+                f" tasks, and their shard is above its limit. {ADVICE}"
+            )
+        return True
 
-    def unfinished_tasks(self, key: ActiveKey, *, with_open_ended: bool) -> list[Work]:
-        if key.activation is None or not (tasks := key.activation.tasks):
+    def work_of(self, key: ActiveKey) -> list[Work]:
+        """Return the tasks and threads that end with a key, but not those of its running call."""
+        if (activation := key.activation) is None:
             return []
-        return unfinished_tasks(
-            key.value,
-            [each for each in tasks if not each.done()],
-            with_open_ended=with_open_ended,
-            is_of_call=lambda task: tasks[task].is_of_call,
-        )
+        tasks = [
+            task
+            for task, each in (activation.tasks or {}).items()
+            if not task.done() and (each.call is None or each.call is not key.turn or key.turn.end)
+        ]
+        shared = shared_tasks(tasks, self._store.instance_class, key.value)
+        threads = filter(is_running, activation.threads)
+        return [*(each for each in tasks if each not in shared), *threads]
 
     def needs_last_turn(self, key: ActiveKey) -> bool:
-        """Return whether a key has a hook to run, or has had tasks whose changes may be unsaved."""
-        had_tasks = key.activation is not None and key.activation.tasks is not None
-        return key.transient is not None and (had_tasks or hasattr(key.value, "__ray_shutdown__"))
+        """Return whether a key has a hook to run, or has had work whose changes may be unsaved."""
+        activation = key.activation
+        had_work = activation is not None and (activation.tasks is not None or activation.threads)
+        return key.transient is not None and bool(had_work or self._has_end_hook)
 
     def exists(self, key: ActiveKey) -> bool:
         return key.state is not None or self._store.read(key.slot) is not None
@@ -165,7 +201,9 @@ class Activations:
             return key.value
         turn.is_journaled, first = False, self._session.tasks.next_number
         try:
-            key.transient = run_start_hook(key.value, self._fibers.drive)
+            key.transient = (
+                self._start(key) if has_start_hook(key.value) else run_start_hook(key.value)
+            )
         finally:
             turn.is_journaled, live = True, self._session.timers
             numbers = range(first, self._session.tasks.next_number)
@@ -180,6 +218,45 @@ class Activations:
             self._random.load(turn)
         self.on_loaded(turn)
         return key.value
+
+    @calls_user_code
+    def _start(self, key: ActiveKey) -> Transient:
+        """Run __zray_start__, and refuse a class whose keys would lose what it has created."""
+        value, activation, before = key.value, key.activation, threading.enumerate()
+        assert activation is not None
+        transient = run_start_hook(value, self._fibers.drive)
+        if (after := threading.enumerate()) != before:
+            activation.threads = (*owned_by(value, {*after} - {*before}, is_shared=False),)
+        if not self._may_refuse:
+            return transient
+        if not has_stop_hook(value) and (names := some_of(map(describe, self.work_of(key)))):
+            raise errors.UserError(
+                f"{self._store.label(key.packed)} has started its {names} in {START_HOOK}, so it"
+                f" could never leave memory, because its class has no {STOP_HOOK}. {ADVICE}"
+            )
+        created = {(name, type(getattr(value, name))) for name in transient.undeclared}
+        if not created <= self._unsavable:
+            self._store.codec.refuse_undeclared(value, transient)
+            self._unsavable |= {each for each in created if not issubclass(each[1], CONTAINERS)}
+        return transient
+
+    @calls_user_code
+    def stop(self, turn: Turn, stop: Stop) -> bool:
+        """Stop the background work of a turn's key. Return False if that work must go on."""
+        key, label = turn.key, self._store.label(turn.key.packed)
+        if key.transient is None:
+            return True
+        stopper = Stopper(self._context, label, key.value, partial(self.work_of, key))
+        turn.is_journaled = False  # No repeat of the turn would make the same calls.
+        try:
+            is_stopped: bool = self._fibers.drive(stopper.stop(stop))
+        finally:
+            turn.is_journaled = True
+        if not is_stopped and stopper.has_stopped_work:
+            turn.activation.refused_at = _now()
+            if not stop.patience_s:  # No caller learns why an eviction has failed.
+                print(f"zray: {stop.refusal}. The key stays in memory", file=sys.stderr)
+        return is_stopped
 
     def reactivate(self, turn: Turn) -> None:
         """Activate a marked key, unless it has ended since the request."""

@@ -34,7 +34,7 @@ from zray.protocol.ids import task_number_of
 from zray.session.reference_counter import RefKey
 
 from .hub import Hub
-from .turn import ActiveKey, KeyTask, Turn, current_activation
+from .turn import Activation, ActiveKey, KeyTask, Turn, current_activation
 
 _IDLE_MAX = knobs.rebuilds(64, tiny=1)
 """The number of idle fibers that are kept for later turns."""
@@ -93,6 +93,7 @@ class Scheduler(Protocol):
     def may_run(self, turn: Turn) -> bool: ...
     def enter(self, turn: Turn) -> None: ...
     def leave(self, turn: Turn) -> None: ...
+    def on_task_done(self, activation: Activation) -> None: ...
 
 
 def _serve(job: Callable[[], object]) -> NoReturn:
@@ -168,11 +169,17 @@ class Fibers:
         task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **options)
         if activation is not None:
             tasks = activation.tasks = activation.tasks or {}
-            is_of_call = self.turn is not None and self.turn.is_journaled
             parent = tasks.get(asyncio.current_task(loop) or task)
-            tasks[task] = KeyTask(parent.is_of_call if parent else is_of_call, options["context"])
-            task.add_done_callback(tasks.pop)
+            call = parent.call if parent else self.journaled_turn()
+            tasks[task] = KeyTask(call, options["context"])
+            task.add_done_callback(partial(self._on_key_task_done, activation))
         return task
+
+    def _on_key_task_done(self, activation: Activation, task: asyncio.Task[Any]) -> None:
+        assert activation.tasks is not None
+        call = activation.tasks.pop(task).call
+        if call is None or call.is_finished:
+            self.scheduler.on_task_done(activation)
 
     def take(self, variables: Context | None) -> greenlet:
         if not self._idle:

@@ -41,7 +41,7 @@ from .fibers import Fibers
 from .requests import Requests
 from .shard_store import ShardStore
 from .timers import END, FIRE, KeyTimers
-from .turn import REACTIVATE, RESTARTS, UNLOAD, Turn
+from .turn import REACTIVATE, RESTARTS, SAVE, STOP, UNLOAD, Turn
 from .turn_hooks import TurnHooks
 
 _DECISIONS = "wanted messages"
@@ -198,6 +198,8 @@ class KeyMethods(Instance):
             DELETE_KEY: self._delete,
             KILL_KEY: self._kill,
             UNLOAD: lambda: self._kill(False),
+            STOP: self._stop,
+            SAVE: lambda: None,
         }
         if name == TERMINATE:
             return super()._function(name)
@@ -254,6 +256,14 @@ class KeyMethods(Instance):
             self._timers.table.end_for_key(key.packed, {ref.key for ref in refs.values()})
         self._turn.deletes, self._turn.end = True, (KILLED, "it was deleted")
         return self._activations.exists(self._turn.key)
+
+    @calls_user_code
+    def _stop(self) -> None:
+        turn = self._turn
+        assert turn.local is not None
+        assert turn.local.stop is not None
+        if self._activations.stop(turn, turn.local.stop):
+            turn.end = turn.end or RESTARTS
 
     def _kill(self, no_restart: bool) -> None:
         self._turn.end = (KILLED, "zray.kill() ended it") if no_restart else RESTARTS

@@ -15,19 +15,19 @@ from zray.protocol.limits import UPGRADE_DRAIN_S
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import members_of
-from ..methods.consumers import Work
 from ..methods.instance import Instance
 from ..methods.mailbox import CallId, Hold
-from ..methods.unfinished_work import OPEN_ENDED_S, POLL_S, warn_of_cancelled
+from ..methods.stop_hook import POLL_S, Stop, upgrade_stop
 from ..recovery.recorded_clocks import monotonic as _now
 from .activations import Activations
 from .drain import Drain, Step
 from .hub import Hub
+from .key_stops import KeyStops
 from .open_calls import OpenCalls
 from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .suspects import Suspects
-from .turn import UNLOAD, ActiveKey
+from .turn import OWN_TURNS, ActiveKey
 
 _RESEND_S = knobs.tunes(2.0)
 """The time in which the callers of a restarted shard have sent their calls again."""
@@ -47,6 +47,7 @@ class Pauses:
         queue: RunQueue,
         open_calls: OpenCalls,
         activations: Activations,
+        stops: KeyStops,
         suspects: Suspects,
         change_code: Callable[[ActorCall | None], None],
     ) -> None:
@@ -56,6 +57,9 @@ class Pauses:
         self._upgrades: list[ActorCall] = []
         self.drain: Drain | None = None
         """Set while the code is to change, for an upgrade or after an edit."""
+        self.stop: Stop
+        """The stop of the keys' background work for that change."""
+        self._stops, self._is_stopping = stops, False
         self._begin_drain()
         self.suspects = suspects
         self._release_at = 0.0
@@ -158,17 +162,20 @@ class Pauses:
 
     def _begin_drain(self) -> None:
         """Prepare for the next change of code, if there is one."""
-        self.drain = None
+        self.drain, self.stop = None, Stop(may_refuse=False)
         if self._upgrades:
-            (spec,), _kwargs = self._context.values.load_arguments(self._upgrades[0].arguments)
+            (spec, *cancels), _ = self._context.values.load_arguments(self._upgrades[0].arguments)
+            self.stop = upgrade_stop(spec.drain_timeout_s, cancels_tasks=any(cancels))
             self.drain = Drain(_now(), spec.drain_timeout_s, may_give_up=True)
         elif self._instance.code_changes.next is not None:
             self.drain = Drain(_now(), UPGRADE_DRAIN_S, may_give_up=False)
 
     def advance(self, drain: Drain) -> None:
         """Take the next step of a change of code. The shard has just committed."""
+        if self._is_stopping and not self._stop_keys():
+            return
         was_paused = drain.is_paused
-        is_busy = bool(self._queue.turns) or (was_paused and self._awaits_tasks(drain))
+        is_busy = bool(self._queue.turns)
         step = drain.step(_now(), self._open_calls.open_keys.keys(), has_turns=is_busy)
         if step in (Step.PAUSE, Step.GO_ON):
             self._hub.at(drain.due_at, self._queue.run_soon)
@@ -177,12 +184,7 @@ class Pauses:
                 print(f"zray: {self._instance.description} {text}", file=sys.stderr)
                 self.resume()
             return
-        idle = [key for key in self._queue.keys.values() if key.turn is None]
-        started = [key for key in idle if self._activations.needs_last_turn(key)]
-        if step is Step.CHANGE and started and not self._queue.interleaving.is_exclusive:
-            warn_of_cancelled(self._instance.description, self._tasks(with_open_ended=True))
-            for key in started:
-                self._queue.unload_in_turn(key)
+        if step is Step.CHANGE and not self._stop_keys():
             return
         self._change_code(self._upgrades.pop(0) if self._upgrades else None)
         self._begin_drain()
@@ -190,16 +192,12 @@ class Pauses:
             self._activations.reactivate_all()
         self.resume()
 
-    def _tasks(self, *, with_open_ended: bool) -> Iterator[Work]:
-        """Yield the unfinished tasks of the idle keys."""
-        activations = self._activations
-        for key in [each for each in activations.keys.values() if each.turn is None]:
-            yield from activations.unfinished_tasks(key, with_open_ended=with_open_ended)
-
-    def _awaits_tasks(self, drain: Drain) -> bool:
-        if is_busy := any(self._tasks(with_open_ended=_now() < drain.began_at + OPEN_ENDED_S)):
+    def _stop_keys(self) -> bool:
+        """Return whether the keys have had their last turns."""
+        self._is_stopping = not self._stops.advance(self.stop, awaits_calls=False)
+        if self._is_stopping:
             self._hub.at(_now() + POLL_S, self._queue.run_soon)
-        return is_busy
+        return not self._is_stopping
 
     def describe_open_calls(self) -> str:
         """Return why the code can't change yet, or ""."""
@@ -213,4 +211,4 @@ class Pauses:
 
 
 def _must_run(key: ActiveKey) -> bool:
-    return any(each.is_open or each.call.method == UNLOAD for each in key.local)
+    return any(each.is_open or each.call.method in OWN_TURNS for each in key.local)

@@ -14,11 +14,12 @@ from ..actor_call import ActorCall
 from ..methods.instance import Instance
 from ..methods.load_shedding import Durations
 from ..methods.mailbox import CallId, Mailbox
+from ..methods.stop_hook import Stop
 from ..recovery.recorded_clocks import monotonic as _now
 from .fibers import Fibers
 from .interleaving import Interleaving
 from .open_calls import OpenCalls
-from .turn import UNLOAD, ActiveKey, LocalCall, Turn
+from .turn import ActiveKey, LocalCall, Turn
 
 READY_MAX = knobs.waits(128, tiny=1)
 """The number of keys that a shard lets wait for a turn before it stops routing ahead. Further calls
@@ -95,10 +96,10 @@ class RunQueue:
         self.make_ready(key)
         self.run_soon()
 
-    def unload_in_turn(self, key: ActiveKey) -> None:
-        """Evict an instance whose __ray_shutdown__ may wait."""
-        call = ActorCall(bytes(8), 0, b"", 1, UNLOAD, 1, pickle.dumps((), 5))
-        self.add_local(key, LocalCall(call))
+    def add_own_turn(self, key: ActiveKey, method: str, stop: Stop | None = None) -> None:
+        """Queue one of OWN_TURNS."""
+        call = ActorCall(bytes(8), 0, b"", 1, method, 1, pickle.dumps((), 5))
+        self.add_local(key, LocalCall(call, stop=stop))
 
     def on_finished(self, key: ActiveKey, turn: Turn) -> None:
         turn.is_finished, key.turn, self._fibers.turn = True, None, None

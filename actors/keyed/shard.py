@@ -28,7 +28,7 @@ def shard_class(
 ) -> type:
     """Return the actor class of the shards for the instances of `cls`."""
     attributes: dict[str, Any] = {"instance_class": cls, "interleave": interleave}
-    attributes["__module__"] = __name__
+    attributes |= {"__module__": __name__, "has_declarations": True}
     if request_ttl is not None:
         attributes["request_ttl"] = request_ttl
     return type(cls.__name__ + SHARD_SUFFIX, (Shard,), attributes)
@@ -40,6 +40,10 @@ class Shard(HasStore):
     instance_class: ClassVar[type]
     interleave: ClassVar[bool | None] = None
     request_ttl: ClassVar[float] = 86_400.0
+    has_declarations: ClassVar[bool] = False
+    """Whether its keys must declare their transient attributes and their stop. The classes that
+    release 0.6 has stored lack this attribute."""
+    __zray_transient__ = ("store",)
     store: ShardStore
 
     def __init__(self, count: int) -> None:

@@ -32,7 +32,14 @@ from zray.client.task_context import Execution
 from zray.compat.legacy_calls import current_target, is_old_form
 from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED
-from zray.protocol.method_names import IF_EXISTS, KILL_KEY, UPGRADE, WATCH_KEY, CallTarget
+from zray.protocol.method_names import (
+    IF_EXISTS,
+    KILL_KEY,
+    LAST_CHECKPOINT,
+    UPGRADE,
+    WATCH_KEY,
+    CallTarget,
+)
 from zray.protocol.rows import ShardCounts
 from zray.supervision import ActorEnd
 
@@ -46,6 +53,7 @@ from ..methods.executor import CallQueue, NotQuiescentError, RunningCall
 from ..methods.instance import Instance
 from ..methods.load_shedding import Shedder
 from ..methods.mailbox import CallId, Mailbox, Reason, Skip
+from ..methods.stop_hook import POLL_S, Stop
 from ..recovery import rng_state
 from ..recovery.attempts import call_id_of
 from ..recovery.commit_watchdog import CommitWatchdog
@@ -63,6 +71,7 @@ from .hub import Hub
 from .interleaving import Interleaving
 from .items import Items
 from .key_methods import KeyMethods
+from .key_stops import KeyStops
 from .open_calls import OpenCalls, open_row
 from .pauses import Pauses
 from .requests import Requests
@@ -72,7 +81,7 @@ from .shard import INDEPENDENT_OF_KEYS, KEY_IN_ARGUMENTS, Shard
 from .subscriptions import KeySubscriptions
 from .suspects import Suspects
 from .timers import KeyTimers
-from .turn import Activation, ActiveKey, LocalCall, Turn
+from .turn import UNLOAD, Activation, ActiveKey, LocalCall, Turn
 from .turn_hooks import TurnAttempts, TurnHooks
 from .turn_runner import TurnRunner
 from .turn_waits import TurnWaits
@@ -128,8 +137,20 @@ class ShardExecutor:
         self.deletions = deletions = Deletions(store, hub, queue, parts.commits, parts.timers.clock)
         items = Items(store, deletions)
         self.activations = activations = Activations(
-            dispatcher, store, queue, fibers, timers, hooks.random, items, self._new_key
+            dispatcher,
+            store,
+            queue,
+            fibers,
+            timers,
+            hooks.random,
+            items,
+            self._new_key,
+            may_refuse=shard.has_declarations,
         )
+        self.stops = stops = KeyStops(store, queue, activations)
+        self.has_stopped_keys = False
+        """Whether any key has needed a last turn for the latest LAST_CHECKPOINT."""
+        self._end_stop = Stop(may_refuse=False)
         requests = Requests(store, deletions, shard.request_ttl)
         self.methods = KeyMethods(
             instance, dispatcher.callers, store, fibers, timers, hooks, activations, requests
@@ -144,7 +165,16 @@ class ShardExecutor:
         )
         self.waits.read_only = facts.read_only
         self.pauses = Pauses(
-            context, instance, store, hub, queue, calls, activations, suspects, self._change_code
+            context,
+            instance,
+            store,
+            hub,
+            queue,
+            calls,
+            activations,
+            stops,
+            suspects,
+            self._change_code,
         )
         self._watches: dict[bytes, dict[CallId, ActorCall]] = {}
         self._watched: dict[CallId, bytes] = {}
@@ -327,10 +357,12 @@ class ShardExecutor:
         if obstacle := self.pauses.describe_open_calls():
             advice = "Upgrade again later, or end that call with zray.kill() of its key"
             raise NotQuiescentError(f"{obstacle}. {advice}")
+        if obstacle := self.pauses.stop.obstacle:
+            raise NotQuiescentError(obstacle)
         return True
 
-    def save(self, instance: Instance, timeout_s: float, /) -> None:
-        self.parts.executor.save(instance, timeout_s)
+    def save(self, instance: Instance, stop: Stop, /) -> None:
+        self.parts.executor.save(instance, stop)
 
     # -- The loop --------------------------------------------------------------------------------
 
@@ -397,6 +429,7 @@ class ShardExecutor:
             mailbox.is_drained
             and not any(self.open_calls.unfinished.values())
             and not self.queue.turns
+            and self.stops.advance(self._end_stop, awaits_calls=True)
         ):
             self.dispatcher.on_stopped(self.instance)
 
@@ -506,9 +539,21 @@ class ShardExecutor:
             self.queue.urgent[key] = None
 
     def _route_unkeyed(self, call: ActorCall, name: str) -> None:
-        action = partial(self.run_unkeyed, call)
+        action = partial(self._stop_keys if name == LAST_CHECKPOINT else self.run_unkeyed, call)
         if not (self.queue.ready and self._fences.hold(action, self._keys_of(call, name))):
             action()
+
+    def _stop_keys(self, call: ActorCall) -> None:
+        """Run the call of a last checkpoint once the keys have had their last turns."""
+        stop, is_needed = Stop(may_refuse=False), self.stops.is_needed
+        self._await_stop(call, stop, is_needed)
+
+    def _await_stop(self, call: ActorCall, stop: Stop, is_needed: bool) -> None:
+        if self.stops.advance(stop, awaits_calls=True):
+            self.has_stopped_keys = is_needed
+            self.run_unkeyed(call)
+        else:
+            self.hub.at(_now() + POLL_S, partial(self._await_stop, call, stop, is_needed))
 
     def _keys_of(self, call: ActorCall, name: str) -> Iterable[ActiveKey]:
         """Return the keys whose earlier calls can change the outcome of a call without a key."""
@@ -569,7 +614,7 @@ class ShardExecutor:
             with self.instance.lock:
                 local, taken = None, mailbox.advance(now)
         if isinstance(taken, ActorCall):
-            key.activation = key.activation or Activation(self.hub.variables_for_key())
+            key.activation = key.activation or Activation(key.packed, self.hub.variables_for_key())
             turn = key.turn = Turn(key, taken, local, key.activation)
             self.queue.turns[turn] = None
             is_delayed = taken.run and self.hub.loop and not taken.members
@@ -609,7 +654,7 @@ class ShardExecutor:
         self.queue.add_local(self.activations.find(packed), local)
 
     def unload(self, packed: bytes) -> None:
-        self.queue.unload_in_turn(self.activations.find(packed))
+        self.queue.add_own_turn(self.activations.find(packed), UNLOAD)
 
     # -- The end of a key ------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from zray.client.task_context import Execution, ExecutionInfo
 from zray.session.routes import HeldCalls
 
 from ..actor_call import ActorCall
-from ..methods.background_work import shared_tasks
+from ..methods.background_work import Work, shared_tasks
 from ..methods.batches import members_of
 from ..methods.mailbox import CallId, Mailbox
 from ..recovery.attempts import call_id_of
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from zray.serialization.start_hook import Transient
 
     from ..execution_context import CallForm
+    from ..methods.stop_hook import Stop
     from ..recovery.attempt_log import NewCall
     from ..recovery.idempotent_calls import IdempotentCalls
     from ..recovery.object_archive import Ref
@@ -33,6 +34,11 @@ if TYPE_CHECKING:
 
 UNLOAD = "__zray_unload__"
 """The method of a turn that only ends an activation."""
+STOP = "__zray_stop_key__"
+"""The method of a last turn, which stops the key's background work and then ends its activation."""
+SAVE = "__zray_save__"
+"""The method of a turn that only commits what a finished task has changed."""
+OWN_TURNS = frozenset((UNLOAD, STOP, SAVE))
 REACTIVATE = "__zray_reactivate__"
 """The method of a turn that only runs a key's start hook, for its timers."""
 NOTHING_STORED: Mapping[bytes, Any] = {}
@@ -50,6 +56,8 @@ class LocalCall(NamedTuple):
     """Whether a row has it, because an earlier incarnation has begun it."""
     call_form: CallForm | None = None
     """Set if that incarnation has encoded its calls differently."""
+    stop: Stop | None = None
+    """Set for a last turn."""
 
 
 class Generators(NamedTuple):
@@ -72,8 +80,8 @@ class Answer(NamedTuple):
 class KeyTask(NamedTuple):
     """An asyncio task that the code of a key has created."""
 
-    is_of_call: bool
-    """Whether a call has started it, and not __zray_start__."""
+    call: Turn | None
+    """The call that has started it or its parent, or None for __zray_start__."""
     variables: Context
 
 
@@ -86,12 +94,16 @@ class Activation:
     """Whether the key may have seeded them, so that they are stored with its state."""
     stored_generators: Generators | None = None
     tasks: dict[Task[Any], KeyTask] | None = None
+    threads: tuple[Work, ...] = ()
+    """Those that __zray_start__ has started."""
+    refused_at: float | None = None
+    """The time at which its work has first prevented an eviction, or its hook has failed."""
     is_undone = False
     """Whether its changes will never commit, so that its code must send nothing more."""
     is_read_only = False
 
-    def __init__(self, variables: Context) -> None:
-        self.variables = variables
+    def __init__(self, packed: bytes, variables: Context) -> None:
+        self.packed, self.variables = packed, variables
 
     def cancel_tasks(self, cls: type, value: Any) -> None:
         """Cancel its tasks, except those of a client that other keys share."""
@@ -160,6 +172,11 @@ class ActiveKey:
     @property
     def is_busy(self) -> bool:
         return bool(self.turn or self.local or self.mailbox.inbox or self.mailbox.parked)
+
+    def is_in(self, stop: Stop) -> bool:
+        """Return whether its last turn for a stop is queued or running."""
+        calls = (*self.local, self.turn and self.turn.local)
+        return any(each and each.stop is stop for each in calls)
 
 
 class Effects:

@@ -33,6 +33,7 @@ from ..execution_context import ExecutionContext
 from ..methods import exit_requests
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
+from ..methods.stop_hook import Stop
 from ..recovery.attempt_log import warn_of_standing_calls
 from ..recovery.commit_watchdog import CommitWatchdog
 from ..recovery.components import Components
@@ -45,7 +46,17 @@ from .open_calls import OpenCalls, open_row
 from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .timers import END, FIRE, KeyTimers
-from .turn import REACTIVATE, RESTARTS, Activation, Effects, Turn, current_activation
+from .turn import (
+    OWN_TURNS,
+    REACTIVATE,
+    RESTARTS,
+    SAVE,
+    STOP,
+    Activation,
+    Effects,
+    Turn,
+    current_activation,
+)
 from .turn_hooks import TurnHooks
 
 _ANSWERED_MIN = 64
@@ -132,13 +143,20 @@ class TurnRunner:
                 self._hooks.release(turn)  # Otherwise the turn has stopped, and does not wait.
             self._hooks.on_suspended(turn.effects)
         current_task.main = None
-        if self._queue.turns or self._blame.in_thread:
-            self._blame.record(None)
-        else:  # Inlines Blame.record().
-            self._commits.blame(None)
+        if self._blame.in_thread or not turn.is_finished:
+            self._blame.record(None)  # Otherwise a crash before the commit counts against the call.
         del self._turn
         if not self._queue.is_running:
             self._queue.run_soon()
+
+    def on_task_done(self, activation: Activation) -> None:
+        """Have a turn commit what a task has changed after the end of its call or hook."""
+        key = self._queue.keys.get(activation.packed)
+        if key is None or key.activation is not activation:
+            return
+        is_ending = key.turn is not None and key.turn.call.method == STOP
+        if not (is_ending or any(each.call.method == SAVE for each in key.local)):
+            self._queue.add_own_turn(key, SAVE)
 
     # -- For the CallExecutor --------------------------------------------------------------------
 
@@ -306,6 +324,8 @@ class TurnRunner:
             self._calls.execute(self._methods, turn.call, turn.running)
             if not (turn.has_crashed and self._prepare_retry(turn)):
                 break
+        if turn.end is not None and turn.end[0] == EXITED and not turn.is_killed:
+            self._activations.stop(turn, Stop(may_refuse=False))
         turn.may_park = False
         if turn.is_killed and turn.end is not None:
             self._fail(turn, self.death_of(turn.key.packed, turn.end[1]))
@@ -341,7 +361,9 @@ class TurnRunner:
         attempts.running.rewind()
         attempts.is_repeat, turn.has_crashed = True, False
         # A running task can't change its context, so only the next activation gets a new one.
-        turn.activation = turn.key.activation = Activation(turn.activation.variables)
+        turn.activation = turn.key.activation = Activation(
+            turn.key.packed, turn.activation.variables
+        )
         current_activation.set(turn.activation)
         turn.found, turn.was_active = self._random.enter(turn.activation), False
         self._random.repeat(turn, is_loaded=False)
@@ -434,11 +456,12 @@ class TurnRunner:
         for _client, _number, result, _special in turn.replies[:1]:
             if result[0] == outcome.ERROR:
                 is_timer = turn.target.name in (FIRE, END, REACTIVATE)
-                what = (
-                    "will try its timer again"
-                    if is_timer
-                    else "has failed in a call of its last run"
-                )
+                if is_timer:
+                    what = "will try its timer again"
+                elif turn.target.name in OWN_TURNS:
+                    what = "has lost the changes of its background work"
+                else:
+                    what = "has failed in a call of its last run"
                 label = self._store.label(turn.key.packed)
                 print(f"{label} {what}: {decode_exception(result[1:])}", file=sys.stderr)
                 if is_timer:

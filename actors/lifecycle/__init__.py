@@ -7,6 +7,8 @@ Files:
     dead_callers.py        drops what is kept for callers that are gone for good
     upgrade.py             the worker's side of zray.upgrade() and of other reloads
     planned_stop.py        holds the queued calls before a move or the node's stop
+    last_saves.py          then has the actors stop their background work
+    stops.py               stops the background work of a serial actor, and saves it
     init_rerun.py          runs __init__ again without a change of the state
     state_transfer.py      the checkpoint with which an actor without a journal moves
 """

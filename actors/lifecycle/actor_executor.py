@@ -26,11 +26,11 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import CRASHED, EXITED, JOB_ENDED, KILLED, NODE_STOPS, EndReason
 from zray.protocol.ids import number_of, object_id, owner_of
-from zray.protocol.method_names import STORE_SUBSCRIPTIONS
+from zray.protocol.method_names import LAST_CHECKPOINT, STORE_SUBSCRIPTIONS
 from zray.protocol.rows import ActorStart, ShardCounts
 from zray.protocol.specs import NEW, CodeChange
 from zray.serialization.exceptions import encode_exception
-from zray.serialization.start_hook import START_HOOK
+from zray.serialization.start_hook import START_HOOK, has_stop_hook
 from zray.store.started_calls import killed_in_call
 
 from .. import current_task
@@ -48,8 +48,10 @@ from ..methods.event_loop import EventLoop
 from ..methods.incarnations import Incarnations
 from ..methods.instance import Instance
 from ..methods.plain_executor import PlainExecutor
+from ..methods.quiescence import Quiescence
 from ..methods.self_waits import SelfWaits
 from ..methods.serial_loop import SerialLoop
+from ..methods.stop_hook import Stop, run_now
 from ..methods.thread_pool import ThreadPools
 from ..recovery.cancellation import Cancellations
 from ..recovery.context_switch import ContextSwitcher
@@ -59,6 +61,7 @@ from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorEnd, captured_group_of
 from .dead_callers import DeadCallers
 from .state_transfer import restore_transfer
+from .stops import SerialStops
 from .upgrade import Upgrades
 
 if TYPE_CHECKING:
@@ -117,10 +120,11 @@ class ActorExecutor:
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
         self._gc_at = 0.0
         self._task_watchers = WeakValueDictionary[int, BackgroundErrors]()
-        self._upgrades = Upgrades(context)
+        self.stops = SerialStops(self.calls)
+        self._upgrades = Upgrades(context, self.stops)
         self._system_methods: dict[str, Callable[..., Any]] = {
             STORE_SUBSCRIPTIONS: lambda instance: _require_journal(instance).store_subscriptions(),
-            "__zray_checkpoint__": lambda instance: _require_journal(instance).request_checkpoint(),
+            LAST_CHECKPOINT: self._write_last_checkpoint,
             "__zray_upgrade__": self._upgrades.begin,
             "__zray_upgrade_failure__": self._upgrades.failure,
             "__zray_timer__": lambda instance, *args: _require_journal(instance).timers.fire(*args),
@@ -359,6 +363,16 @@ class ActorExecutor:
         if recovery is not None and recovery.commits.is_dirty and self.shard is None:
             self.between_calls(instance, recovery.parts.checkpointer.commit)
 
+    def _write_last_checkpoint(self, instance: Instance) -> bool:
+        """Prepare an actor for its job's end. Return whether that has stopped background work."""
+        recovery = _require_journal(instance)
+        if self.shard is not None:
+            has_stopped = self.shard.has_stopped_keys
+        else:
+            has_stopped = recovery.is_restored and self.stops.stop(instance, Stop(False))
+        recovery.request_checkpoint()
+        return has_stopped
+
     def _close_loop(self, instance: Instance) -> None:
         if instance.loop is not None:
             with self.calls.entered(instance.running), suppress(SystemExit):
@@ -472,8 +486,8 @@ class ActorExecutor:
             if instance.lifecycle.is_revived:  # No creator waits for the error.
                 print(f"zray: {error}", file=sys.stderr)
             return encode_exception(error, where=instance.class_name, pid=os.getpid())
-        if isinstance(error, errors.RuntimeEnvSetupError):
-            # Callers need the installer's output, not a traceback through zray.
+        if isinstance(error, errors.RuntimeEnvSetupError) or error is instance.refusal:
+            # Callers need the installer's output or the remedy, not a traceback through zray.
             return encode_exception(error, where=instance.class_name, pid=os.getpid())
         name = f"{instance.class_name}.__init__"
         report = errors.TaskError.from_exception(
@@ -705,18 +719,29 @@ class ActorExecutor:
     def _shut_down(
         self, instance: Instance, then: Callable[[], None] | None = None
     ) -> EventLoop | None:
-        """Run __ray_shutdown__, then drop the instance so that its __del__ runs.
+        """Run __zray_stop__ and __ray_shutdown__, then drop the instance so that its __del__ runs.
 
         An async hook is only started, on the actor's own loop. This method then returns that loop,
         which calls `then` after the hook.
         """
         runner = instance.runner
-        if (recovery := recovery_of(instance)) is not None and instance.value is not None:
-            with self._switched_to(instance):
+        has_loop = isinstance(runner, EventLoop | GroupLoops)
+        with self._switched_to(instance):
+            if instance.spec.durable or has_stop_hook(instance.value):
+                self.stops.stop(instance, Stop(False))
+            if (recovery := recovery_of(instance)) is not None and instance.value is not None:
                 recovery.before_exit()
         running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.info)
+        hook: Any = getattr(instance.value, "__ray_shutdown__", None)
+        if runner is not None and instance.may_stop and has_stop_hook(instance.value):
+            quiescence = Quiescence(self.context, instance, Stop(False))
+            if has_loop:
+                hook = partial(quiescence.stop_before, hook)
+            else:
+                with self.calls.entered(running):
+                    run_now(quiescence.stop_before(None))
+            del quiescence
         value = _take_value(instance)
-        hook: Any = getattr(value, "__ray_shutdown__", None)
 
         def stop_runner() -> None:
             if isinstance(runner, GroupLoops):
@@ -745,6 +770,9 @@ class ActorExecutor:
                 self.context.report_failure(running.name, error)
         self._close_loop(instance)
         return None
+
+    def has_stop_hook(self) -> bool:
+        return any(has_stop_hook(each.value) for each in [*self.instances.values()])
 
     def ending(self, owners: Sequence[str] = ()) -> Ending:
         """Describe the exit of this worker. A detached actor owns the actors that it creates."""

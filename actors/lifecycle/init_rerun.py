@@ -31,8 +31,7 @@ from zray.serialization.reducers import by_value_pickler, dump_by_value
 from zray.serialization.start_hook import UNSET, attributes_of, set_attributes
 
 from ..method_warnings import warn_once
-from ..methods.background_work import owned_by, run_in_steps, variables_of
-from ..methods.consumers import Work
+from ..methods.background_work import Work, owned_by, run_in_steps, variables_of
 from ..methods.references import reachable
 from ..methods.resources import PRIMITIVES, QUEUES, SavedPrimitive, is_resource
 

@@ -23,7 +23,9 @@ from zray.protocol.messages import Admission, Quiesce, QuiesceReply
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
 from ..methods.executor import RunningCall
+from ..methods.stop_hook import POLL_S
 from .actor_executor import ActorExecutor
+from .last_saves import LastSaves
 
 _now = time.monotonic
 _RELEASE = Quiesce(b"", hold_s=0.0)
@@ -50,6 +52,7 @@ class PlannedStop:
         self._is_step_queued = False
         self._was_busy = False
         self._handover: Thread | None = None
+        self._last_saves = LastSaves(actors)
 
     def on_quiesce(self, request: Quiesce) -> None:
         """Handle QUIESCE (I/O thread)."""
@@ -58,7 +61,8 @@ class PlannedStop:
         if request.admission is Admission.WORKERS:
             self._deferred_until = min(self._deferred_until, 2 * _now() - self._round_at)
         self._request = request
-        self._actors.dispatcher.callers.hold = self if request.hold_s else None
+        is_held = request.hold_s or self._last_saves.stopped
+        self._actors.dispatcher.callers.hold = self if is_held else None
         running = self._running() if request.hold_s else []
         if request.admission is Admission.NONE:
             self._ahead = running
@@ -68,7 +72,7 @@ class PlannedStop:
             if running or not self._actors.instances:  # No stop waits for a constructor.
                 self._report(request, running)
         else:
-            self._handover = None
+            self._handover, self._expires_at = None, 0.0
         if not self._is_step_queued:
             self._is_step_queued = True
             self._context.call_soon(self._step)
@@ -82,7 +86,8 @@ class PlannedStop:
 
     def _running(self) -> list[RunningCall]:
         instances = [*self._actors.instances.values()]
-        return [call for each in instances for call in each.executor.running(each)]
+        calls = (call for each in instances for call in each.executor.running(each))
+        return [*calls, *self._last_saves.hooks.copy().values()]
 
     def _has_ahead(self) -> bool:
         return not all(each.is_finished for each in self._ahead)
@@ -98,6 +103,7 @@ class PlannedStop:
             is_idle=not running,
             has_ahead=self._has_ahead(),
             is_waiting=any(waits or each.parked_for is not None for each in running),
+            refuses=self._last_saves.refuses,
         )
         if oldest is not None:
             reply.longest_call_s = max(0.0, now - (oldest.started_at or now))
@@ -110,10 +116,18 @@ class PlannedStop:
         """Commit the finished calls, start the admitted ones, and report if none runs."""
         self._is_step_queued = False
         request, instances = self._request, [*self._actors.instances.values()]
+        saves = self._last_saves
+        if saves.stopped and not request.hold_s:
+            saves.restart()
+            with self._runtime.lock:  # The calls go on once no actor is stopped.
+                self._runtime.timers.set_alarm(self._expire, _now() + POLL_S)
+            return
         for instance in instances:
             self._actors.commit(instance)
             if request.admission is not Admission.NONE or not request.hold_s:
                 instance.executor.resume(instance)
+        if request.stop_s:
+            saves.advance(request.stop_s, may_refuse=request.may_refuse)
         if not request.hold_s or self._running():
             return
         is_idle = all(each.executor.is_idle(each) for each in instances)
@@ -121,9 +135,12 @@ class PlannedStop:
         is_idle = is_idle and self._context.has_sent_all
         # The callers get one poll to read the last replies, which the restart could overtake.
         is_idle, self._was_busy = is_idle and not self._was_busy, not is_idle
-        if is_idle and request.hands_over:
+        has_work = saves.has_work
+        if is_idle and request.hands_over and not has_work:
             is_idle = self._hand_over(has_journal=any(each.recovery for each in instances))
-        self._runtime.sender.notify(QuiesceReply(request.round, is_idle))
+        self._runtime.sender.notify(
+            QuiesceReply(request.round, is_idle, has_work=has_work, refuses=saves.refuses)
+        )
 
     def _hand_over(self, *, has_journal: bool) -> bool:
         """Return whether a node has this worker's calls, whose receivers may be moving too."""
@@ -147,10 +164,16 @@ class PlannedStop:
             if any(_is_external(each) and not self._may_await(each) for each in calls):
                 admission = Admission.AWAITED
         for call in calls if admission is not Admission.NONE or has_groups else ():
+            if self._has_stopped_for_good(call):
+                return None
             for each in members_of(call):
                 if self._class_of(each) <= admission or (has_groups and self._is_overtaken(each)):
                     return call
         return None
+
+    def _has_stopped_for_good(self, call: ActorCall) -> bool:
+        instance = self._actors.instances.get(call.actor)
+        return instance is not None and instance.recovery is None and instance.is_stopping
 
     def _class_of(self, call: ActorCall) -> Admission:
         if call.target.is_awaited:

@@ -24,7 +24,10 @@ from ..execution_context import ExecutionContext
 from ..methods.code_changes import Reload
 from ..methods.executor import NotQuiescentError
 from ..methods.instance import Instance
+from ..methods.saved_state import SavedState
+from ..methods.stop_hook import Stop, upgrade_stop
 from .state_transfer import StateTransfer
+from .stops import SerialStops
 
 _SUBMISSIONS_WAIT_S = 5.0
 """The longest wait of the old process for the tasks and calls that it has submitted."""
@@ -44,13 +47,13 @@ def with_new_executor(start: ActorStart) -> ActorStart:
 class Upgrades:
     """Reloads the actors of one worker."""
 
-    def __init__(self, context: ExecutionContext) -> None:
-        self._context = context
+    def __init__(self, context: ExecutionContext, stops: SerialStops) -> None:
+        self._context, self._stops = context, stops
         self._transfers: dict[Instance, StateTransfer] = {}
 
     # -- The system methods ----------------------------------------------------------------------
 
-    def begin(self, instance: Instance, spec: UpgradeSpec) -> str:
+    def begin(self, instance: Instance, spec: UpgradeSpec, cancels_tasks: bool = False) -> str:
         """Implement __zray_upgrade__. Return the reason if the actor cannot be upgraded."""
         executor, changes = instance.executor, instance.code_changes
         groups = {each.concurrency_group for each in spec.methods.values()}
@@ -62,7 +65,8 @@ class Upgrades:
         try:
             if is_repeat or not executor.quiesce(instance, spec.drain_timeout_s):
                 return ""  # The caller asks for the result, and tries again if there is none.
-            if (saved := executor.save(instance, spec.drain_timeout_s)) is not None:
+            stop = upgrade_stop(spec.drain_timeout_s, cancels_tasks=cancels_tasks)
+            if (saved := self._stop_and_save(instance, stop)) is not None:
                 if saved.failure:
                     change = change._replace(stage=ROLLBACK, failure=_reason(saved.failure))
                 self._transfers[instance] = StateTransfer(self._context, instance, saved)
@@ -73,6 +77,19 @@ class Upgrades:
             return f"its state can't be saved: {error}. {advice}"
         changes.next = change
         return ""
+
+    def _stop_and_save(self, instance: Instance, stop: Stop) -> SavedState | None:
+        try:
+            if self._stops.is_needed(instance):
+                instance.executor.save(instance, stop)  # The trial comes before any change.
+                self._stops.stop(instance, stop)
+                if stop.obstacle:
+                    raise NotQuiescentError(stop.obstacle)
+            return instance.executor.save(instance, stop)
+        except NotQuiescentError, errors.ZrayError:
+            if instance.restart is not None:
+                instance.restart()
+            raise
 
     @staticmethod
     def failure(instance: Instance, request: bytes) -> str | None:
@@ -108,7 +125,8 @@ class Upgrades:
         if not changes.may_roll_back:
             return None
         self._context.load_error = None
-        if type(error) is not errors.UserError or error.__cause__:  # A refusal needs no traceback.
+        is_refusal = type(error) is errors.UserError and not error.__cause__
+        if not (is_refusal or error is instance.refusal):  # Those need no traceback.
             self._context.report_failure(instance.class_name, error)
         failure = _reason(one_line(error))
         if changes.current.is_pending:

@@ -27,15 +27,14 @@ The life of an actor:
     exit_requests.py       makes sys.exit() end the actor, even if the exception is caught
     background_work.py     the asyncio tasks and threads that run beside the calls
     background_errors.py   reports the exceptions of such tasks
+    stop_hook.py           ends that work before a last save
     references.py          follows references from running code and from globals
 
 Changes of code:
-    unfinished_work.py     the asyncio tasks that an upgrade lets finish
     code_changes.py        the progress of one change
     versions.py            the class that a journaled actor runs, and its sources
     quiescence.py          brings an async or threaded actor to rest
-    consumers.py           finds the consumers of queues that have items in progress
-    bytecode.py            reads instructions alike on all versions of Python
+    bytecode.py            finds the `while` loops of a function
     saved_state.py         encodes the state of an actor without a journal
     resources.py           finds the attributes that cannot move to another process
 """

@@ -1,7 +1,7 @@
 """The asyncio tasks and threads that an actor runs beside its calls, and the code that starts them.
 
-An upgrade cannot move them to the fresh process. It stops them, and the new class starts them
-again: in __zray_start__, or in __init__ if that has started them before.
+An upgrade cannot move them to the fresh process. It stops them (stop_hook.py), and the new class
+starts them again: in __zray_start__, or in __init__ if that has started them before.
 """
 
 import asyncio
@@ -21,10 +21,10 @@ from zray.serialization.containers import MUTABLE
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.start_hook import attributes_of, declared_transient
 
-from .consumers import Work, consumed_by
-from .references import coroutines_of, frames_of, global_objects, package_of, reachable
-from .resources import PRIMITIVES, is_resource, members_of
+from .references import coroutines_of, frames_of, global_objects, package_of, reachable, usable_by
+from .resources import PRIMITIVES, QUEUES, is_resource, members_of
 
+Work = asyncio.Task[Any] | threading.Thread
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
@@ -126,11 +126,23 @@ def owned_by(value: Any, candidates: Iterable[Work], *, is_shared: bool) -> list
     return [each for each in owned if each not in shared]
 
 
+def work_of(value: Any, loops: Iterable[asyncio.AbstractEventLoop], is_shared: bool) -> list[Work]:
+    """Return the threads of an instance, and the tasks of its loops other than the calling one.
+
+    In a dedicated worker all tasks count, because any may have data of the actor.
+    """
+    tasks = {task for loop in loops for task in asyncio.all_tasks(loop)}
+    if asyncio._get_running_loop() is not None:
+        tasks.discard(asyncio.current_task())  # type: ignore[arg-type]
+    threads = owned_by(value, live_work(()), is_shared=is_shared)
+    return [*(owned_by(value, tasks, is_shared=True) if is_shared else tasks), *threads]
+
+
 def shared_tasks(candidates: Iterable[Work], cls: type, value: Any) -> dict[Work, bool]:
     """Return the tasks that may serve other instances too, each with whether that is certain.
 
     It is certain for a task in a global variable or in an attribute of a global object. It is
-    possible for one that runs a method of a global object, or consumes a global queue.
+    possible for one that runs a method of a global object, or calls get() and has a global queue.
     """
     resources = filter(is_resource, attributes_of(value).values())
     held = {id(member) for each in resources for member in members_of(each)}
@@ -147,12 +159,12 @@ def shared_tasks(candidates: Iterable[Work], cls: type, value: Any) -> dict[Work
     public = _global_ids(cls, frames, [each.f_globals for each in outside.values()])
     private = reachable(attributes_of(value).values(), cls)
 
-    def may_be_shared(task: Work, frame: FrameType) -> bool:
+    def may_be_shared(task: asyncio.Task[Any], frame: FrameType) -> bool:
         arguments = map(frame.f_locals.get, frame.f_code.co_varnames[: frame.f_code.co_argcount])
         if any(isinstance(v.__self__ if ismethod(v) else v, cls) for v in arguments):
             return False
         if (client := frame.f_locals.get("self")) is None:
-            return not interpreter.is_known or any(id(each) in public for each in consumed_by(task))
+            return not interpreter.is_known or _reads_global_queue(task, public)
         # A library may keep its client in a global variable of any of its modules.
         return id(client) in public or not (is_users_class(type(client)) or id(client) in private)
 
@@ -163,6 +175,12 @@ def shared_tasks(candidates: Iterable[Work], cls: type, value: Any) -> dict[Work
         for task in frames
         if any(each in certain or each in possible for each in lineage_of(task))
     }
+
+
+def _reads_global_queue(task: asyncio.Task[Any], public: set[int]) -> bool:
+    names = {name for frame in frames_of(task) for name in frame.f_code.co_names}
+    used = usable_by(coroutines_of(task)) if names & {"get", "get_nowait"} else {}
+    return any(isinstance(used[each], QUEUES) for each in used.keys() & public)
 
 
 class _Search(NamedTuple):

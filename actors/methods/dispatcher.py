@@ -28,7 +28,7 @@ from ..telemetry.events import CoalescedSpan
 from .batches import BATCHED, members_of
 from .call_executor import CallExecutor
 from .incarnations import Incarnations
-from .instance import Instance
+from .instance import SYSTEM_METHODS, Instance
 from .load_shedding import Shedder
 from .mailbox import BatchTimer, Callers, Group, Reason, Skip
 from .slow_callers import SlowCallers
@@ -220,6 +220,8 @@ class Dispatcher:
             if instance.mailbox.is_closed:
                 return  # A kill has arrived while another actor was active.
             if isinstance(taken, ActorCall):
+                if instance.restart is not None and taken.target.name not in SYSTEM_METHODS:
+                    instance.restart()
                 recovery.run(taken, span)
             else:
                 self._skip(instance, taken)

@@ -77,11 +77,12 @@ class EventLoop:
     # -- in the main thread ------------------------------------------------------------------------
 
     @calls_user_code
-    def serve(self, perform: Callable[[Any], None]) -> None:
+    def serve(self, perform: Callable[[Any], None], has_stop_hook: Callable[[], bool]) -> None:
         """Run as the worker's main loop until the worker exits.
 
         Args:
             perform: runs an item of the work queue.
+            has_stop_hook: returns whether __zray_stop__ will need the tasks after the exit.
         """
         runtime = self._context.runtime
         self._perform = perform
@@ -101,7 +102,8 @@ class EventLoop:
             self._is_serving = False
             runtime.hooks.reader_loop = None
             self.loop.remove_reader(runtime.connection.transport.descriptor)
-            self._cancel_tasks()  # The loop stays open for an async __ray_shutdown__.
+            if not has_stop_hook():
+                self._cancel_tasks()  # The loop stays open for an async __ray_shutdown__.
             self.in_main_thread = False
 
     def _is_on_loop(self) -> bool:

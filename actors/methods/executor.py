@@ -17,6 +17,7 @@ from .mailbox import Mailbox
 if TYPE_CHECKING:
     from .instance import Instance
     from .saved_state import SavedState
+    from .stop_hook import Stop
 
 
 class NotQuiescentError(Exception):
@@ -130,8 +131,8 @@ class Executor(Protocol):
         """
         ...
 
-    def save(self, instance: Instance, timeout_s: float, /) -> SavedState | None:
-        """Finish the background work after quiesce(), and encode the state.
+    def save(self, instance: Instance, stop: Stop, /) -> SavedState | None:
+        """Encode the state after quiesce(). A concurrent actor first stops its background work.
 
         Returns:
             The state for the next incarnation, or None if a checkpoint will have it.

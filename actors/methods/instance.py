@@ -23,14 +23,18 @@ from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
 from zray.protocol.method_names import STORE_SUBSCRIPTIONS, UPGRADE, CallTarget, MethodField
 from zray.protocol.rows import ActorStart
 from zray.protocol.sizes import truncated
+from zray.protocol.specs import NEW
+from zray.protocol.version import in_use
 from zray.remote_function import with_dynamic_returns, with_one_value
 from zray.serialization import bindings
+from zray.serialization.instance_state import StateCodec
 from zray.serialization.start_hook import (
     START_HOOK,
     Transient,
     attributes_of,
     has_start_hook,
     run_start_hook,
+    set_attributes,
     transient_since,
 )
 
@@ -53,6 +57,8 @@ _PRINTED_NAME_LEN_MAX = knobs.counts(100)
 
 _NO_CALLS: Mapping[bytes, int] = {}
 _METHOD_OPTIONS = "__zray_method_options__"
+_DECLARED_SINCE = 8
+"""The cluster version from which no program of an earlier release creates actors."""
 TERMINATE = "__ray_terminate__"
 TIMER_METHODS = frozenset(("__zray_timer__", "__zray_end_timer__"))
 SYSTEM_METHODS = TIMER_METHODS | {
@@ -141,6 +147,8 @@ class Instance:
         "make_loop",
         "methods",
         "recovery",
+        "refusal",
+        "restart",
         "runner",
         "running",
         "slots",
@@ -176,13 +184,17 @@ class Instance:
         self.code_changes = CodeChanges(start)
         self.has_started = False
         """Whether __zray_start__ has returned."""
+        self.restart: Callable[[], None] | None = None
+        """Set while its background work is stopped (stop_hook.py). It starts that work again."""
+        self.refusal: errors.SerializationError | None = None
+        """Set if its start has failed because of an undeclared attribute."""
         self.start_numbers = range(0)
         """The numbers of the timers and actors that __zray_start__ has created."""
         self.transient = Transient()
         self.construction: Construction | None = None
         """Set if the creation of a concurrent actor has made tasks, threads or sockets."""
         self.is_stopping = False
-        """An upgrade is stopping the background work, so an exception from it is no crash."""
+        """A stop is ending the background work, so an exception from it is no crash."""
         self.handed_over: Mapping[bytes, int] = _NO_CALLS
         """Each caller's highest call that ran before an upgrade, if the actor has no journal."""
         self.init_coroutine: Coroutine[Any, Any, None] | None = None
@@ -229,6 +241,12 @@ class Instance:
     @property
     def ended(self) -> bool:
         return self.mailbox.is_closed
+
+    @property
+    def may_stop(self) -> bool:
+        """Whether its background work has started, has not been stopped, and is zray's to stop."""
+        is_running = self.has_started and self.value is not None and not self.is_stopping
+        return is_running and self.spec.isolation != "service"
 
     def end(self) -> bool:
         """Start no more calls. Return False if the incarnation had already ended (any thread)."""
@@ -282,8 +300,7 @@ class Instance:
             self.transient = run_start_hook(self.value, self.on_loop(lambda coroutine: coroutine))
         else:
             self.transient = self.on_loop(run_start_hook)(self.value)
-        self.start_numbers = range(first, tasks.next_number)
-        self.has_started = True
+        self._on_started(range(first, tasks.next_number))
         return has_start_hook(self.value)
 
     @calls_user_code
@@ -298,9 +315,26 @@ class Instance:
         if inspect.iscoroutine(result := getattr(value, START_HOOK)()):
             await result
         self.transient = transient_since(before, value)
-        self.start_numbers = range(first, tasks.next_number)
-        self.has_started = True
+        self._on_started(range(first, tasks.next_number))
         self.save_variables()
+
+    def _on_started(self, numbers: range) -> None:
+        is_first, self.start_numbers, self.has_started = not self.has_started, numbers, True
+        if self.transient.undeclared and is_first and self._may_refuse_class():
+            codec = self.version.codec if self.version else StateCodec(type(self.value))
+            try:
+                codec.refuse_undeclared(self.value, self.transient)
+            except errors.SerializationError as error:
+                self.refusal = error
+                raise
+
+    def _may_refuse_class(self) -> bool:
+        """Return whether a program has just supplied the class. No edit repairs stored code."""
+        changes = self.code_changes
+        is_stored = (self.info.is_restarted or self.lifecycle.is_revived) and not (
+            changes.may_roll_back
+        )
+        return changes.current.stage == NEW and not is_stored and in_use() >= _DECLARED_SINCE
 
     def save_variables(self) -> None:
         if self.spec.is_async:
@@ -318,9 +352,14 @@ class Instance:
         if hasattr(type(self.value), START_HOOK) and hasattr(type(self.value), "__ray_shutdown__"):
             self.on_loop(self.value.__ray_shutdown__)()
 
+    def reset_transients(self) -> None:
+        """Give the transient attributes the values from before __zray_start__, as a load does."""
+        set_attributes(self.value, self.transient.substitutes)
+
     def is_crash(self, error: BaseException) -> bool:
         """Return whether the actor's restart_policy lists this exception."""
-        return self.crashes is not None and self.crashes.is_crash(error)
+        may_crash = error is not self.refusal  # A restart would accept the class as stored code.
+        return may_crash and self.crashes is not None and self.crashes.is_crash(error)
 
     def on_call_failed(self, call: ActorCall, label: str, error: BaseException) -> bool:
         """Crash the incarnation if the error is listed. Return False if the call needs a reply."""

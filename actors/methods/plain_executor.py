@@ -12,6 +12,7 @@ from .instance import Instance
 from .mailbox import Group, Mailbox
 from .quiescence import Quiescence
 from .saved_state import SavedState, save_state
+from .stop_hook import Stop
 
 
 class PlainExecutor:
@@ -78,13 +79,13 @@ class PlainExecutor:
 
     def quiesce(self, instance: Instance, timeout_s: float, /) -> bool:
         if not instance.mailbox.is_serial:
-            Quiescence(self._context, instance, timeout_s).await_calls()
+            Quiescence(self._context, instance, Stop(True, timeout_s)).await_calls()
         return True
 
-    def save(self, instance: Instance, timeout_s: float, /) -> SavedState | None:
+    def save(self, instance: Instance, stop: Stop, /) -> SavedState | None:
         if instance.mailbox.is_serial:
             return save_state(instance, instance.transient)
-        saved = Quiescence(self._context, instance, timeout_s).stop_and_save()
+        saved = Quiescence(self._context, instance, stop).stop_and_save()
         instance.has_started = False  # Its __ray_shutdown__ has run.
         return saved
 

@@ -78,7 +78,7 @@ class SerialLoop:
     def __init__(self, context: ExecutionContext, on_ready: Callable[[], None]) -> None:
         self._context, self._on_ready, self._watcher = context, on_ready, _watcher()
         self._selector = _Selector(self._select)
-        self._loop = _Loop(self._selector)
+        self._loop = self.asyncio_loop = _Loop(self._selector)
         context.watch_tasks(self._loop)
         self._is_done: Callable[[], object] = bool
         self._is_closed = self._is_killed = False

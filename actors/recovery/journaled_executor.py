@@ -5,7 +5,6 @@ This module is the per-call path, so it inlines a few methods of the other parts
 
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from sys import modules
 from typing import TYPE_CHECKING
 
@@ -23,7 +22,7 @@ from ..methods.call_executor import CallExecutor
 from ..methods.executor import NotQuiescentError
 from ..methods.instance import Instance
 from ..methods.plain_executor import PlainExecutor
-from ..methods.unfinished_work import finish_tasks, warn_of_cancelled
+from ..methods.stop_hook import Stop
 from ..stream_items import StreamItems
 from ..telemetry.events import CoalescedSpan
 from .attempts import call_id_of
@@ -287,9 +286,6 @@ class JournaledExecutor(PlainExecutor):
         assert instance.recovery is not None
         return instance.recovery.is_restored and not self._log.is_rerun
 
-    def save(self, instance: Instance, timeout_s: float, /) -> None:
-        finish = partial(finish_tasks, instance.value, timeout_s)
-        unfinished = () if instance.loop is None else instance.loop.call(finish)
+    def save(self, _instance: Instance, _stop: Stop, /) -> None:
         if self._checkpointer.encode() is None:
             raise NotQuiescentError(self._checkpointer.failure)
-        warn_of_cancelled(instance.description, unfinished)

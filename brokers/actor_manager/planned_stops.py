@@ -111,7 +111,7 @@ class PlannedStops:
                 self._release(worker)
             elif not quiescence.is_quiescent:
                 _log.warning(f"the actors of worker {worker.hex()} move with unfinished calls")
-        elif postpone is not None and (is_late or is_slow):
+        elif postpone is not None and (is_late or is_slow or quiescence.is_refused):
             self._release(worker)
             postpone(now - quiescence.began_at)
         else:
@@ -213,14 +213,16 @@ class PlannedStops:
         for worker, (stop, _finish, postpone) in self._moves.items():
             stop.tick(self._loop.now)
             request = Quiesce(stop.round, _HOLD_S, stop.admission, hands_over=postpone is None)
+            request.stop_s, request.may_refuse = stop.stop_s(self._loop.now), postpone is not None
             self.forward(worker, request)
         if (own := self._own) is not None:
             own.set_workers(self._own_workers())
             own.tick(self._loop.now)
             ahead = own.workers_ahead
+            stop_s = own.stop_s(self._loop.now)
             for worker in sorted(own.workers):
                 is_needed = len(ahead) > (worker in ahead)
-                request = Quiesce(own.round, _HOLD_S, own.admission, is_needed)
+                request = Quiesce(own.round, _HOLD_S, own.admission, is_needed, stop_s=stop_s)
                 self._sender.notify(worker, request)
             self._stop_node_if_due()
         if self._moves or self._own is not None:

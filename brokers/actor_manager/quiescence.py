@@ -7,7 +7,9 @@ class of calls after each pause. A call may also wait for an event that a later 
 round admits all calls. The admitted calls are ahead in the next round, whose pause is as long as
 this round was. Under a steady load, the pause thus grows until the calls fit into it.
 
-The workers are quiescent if all are idle in a round that has admitted nothing.
+The workers are at rest if all are idle in a round that has admitted nothing. Only then, or near the
+deadline, do their actors stop their background work, which a call might have needed. The hooks that
+do so count as calls ahead. The workers are quiescent if they are at rest without such work.
 """
 
 from collections.abc import Collection, Iterator
@@ -19,6 +21,10 @@ from zray.protocol.messages import Admission, QuiesceReply
 _FIRST_PAUSE_S = 0.1
 _LAST_PAUSE_S = 1.0
 """No call starts this shortly before the deadline, so an endless call takes no short ones along."""
+_STOP_S = 3.0
+"""Background work gets this time before the deadline, even if a call is still running."""
+_SAVE_S = 1.0
+"""The hooks end this long before the deadline, so that the states can be saved."""
 
 
 class Quiescence:
@@ -36,6 +42,7 @@ class Quiescence:
         self.deadline = deadline
         self._round_ids = round_ids
         self._pause_s = _FIRST_PAUSE_S
+        self._stops_work = False
         self._begin_round(now)
 
     def _begin_round(self, now: float) -> None:
@@ -58,6 +65,8 @@ class Quiescence:
     def tick(self, now: float) -> None:
         replies = self._replies.values()
         round_s = now - self._round_at
+        is_late = self.deadline - now < min(_STOP_S, (self.deadline - self.began_at) / 2)
+        self._stops_work |= self._is_at_rest or is_late
         # A long poll need not freeze its actor first, if admitted calls have the time to finish.
         age_s = self.longest_call_s if self.deadline - now > UPGRADE_DRAIN_S else 0.0
         if now >= self.deadline - _LAST_PAUSE_S or not any(each.has_ahead for each in replies):
@@ -83,6 +92,19 @@ class Quiescence:
         """The oldest running call of each busy worker."""
         return sorted(each.longest_call for each in self._replies.values() if each.longest_call)
 
+    def stop_s(self, now: float) -> float:
+        """Return the time that the workers get to stop their background work, or 0 for not yet."""
+        left_s = self.deadline - now
+        return max(left_s - _SAVE_S, left_s / 2, 0.0) if self._stops_work else 0.0
+
+    @property
+    def is_refused(self) -> bool:
+        return any(each.refuses for each in self._replies.values())
+
     @property
     def is_quiescent(self) -> bool:
+        return self._is_at_rest and not any(each.has_work for each in self._replies.values())
+
+    @property
+    def _is_at_rest(self) -> bool:
         return self.admission is Admission.NONE and len(self._idle) == len(self.workers)

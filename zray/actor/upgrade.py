@@ -10,7 +10,7 @@ from zray.actor import ActorClass, ActorHandle, ActorMethod, ClassInfo
 from zray.client.core_worker import CoreWorker
 from zray.options.table import ActorOptions
 from zray.options.timeout import FOREVER_S, seconds
-from zray.protocol import knobs, messages
+from zray.protocol import knobs, messages, version
 from zray.protocol.code_ids import ids_in_text
 from zray.protocol.method_names import SHARD_CODE, UPGRADE
 from zray.protocol.specs import WORKER_DIED, UpgradeSpec
@@ -20,20 +20,27 @@ _ATTEMPTS_MAX = knobs.raises(3)
 """The number of times that an upgrade is tried if the actor's worker dies during it. zray.upgrade()
 then raises UpgradeError."""
 _SILENT_WAIT_S = 30.0
+_CANCEL_SINCE = 8
 _log = logging.getLogger("zray")
 
 
-def upgrade_actor(actor: Any, cls: Any, drain_timeout: Any) -> None:
+def upgrade_actor(actor: Any, cls: Any, drain_timeout: Any, cancels_tasks: Any) -> None:
     drain_timeout_s = seconds(drain_timeout, "drain_timeout")
     drain_timeout_s = FOREVER_S if drain_timeout_s is None else drain_timeout_s
+    if type(cancels_tasks) is not bool:
+        message = f"cancel_tasks must be True or False, not {cancels_tasks!r}"
+        raise errors.OptionTypeError(message, option="cancel_tasks")
+    if cancels_tasks and version.in_use() < _CANCEL_SINCE:
+        message = version.too_new("cancel_tasks=True", _CANCEL_SINCE, version.in_use())
+        raise errors.OptionError(message, option="cancel_tasks")
     if hasattr(type(actor), "_upgrade_group"):
-        actor._upgrade_group(cls, drain_timeout_s)
+        actor._upgrade_group(cls, drain_timeout_s, cancels_tasks)
     elif isinstance(actor, ActorHandle):
         if SHARD_CODE in actor._specs:
             message = f"all keys share their class: pass the KeyedActors, and not {actor!r}"
             raise errors.OptionError(message, option="actor")
         spec, _captured = prepare_upgrade(actor, cls, drain_timeout_s)
-        apply_upgrade(actor, spec)
+        apply_upgrade(actor, spec, cancels_tasks)
     else:
         message = f"zray.upgrade() takes an actor handle, a group or KeyedActors, not {actor!r}"
         raise errors.OptionTypeError(message, option="actor")
@@ -75,12 +82,12 @@ def _await_stored_code(runtime: CoreWorker, spec: UpgradeSpec) -> None:
         _log.warning(text, spec.class_name, error)
 
 
-def apply_upgrade(actor: ActorHandle, spec: UpgradeSpec) -> None:
+def apply_upgrade(actor: ActorHandle, spec: UpgradeSpec, cancels_tasks: bool) -> None:
     """Upgrade an actor and wait for the result. An attempt that a crash ends is repeated."""
 
-    def call(name: str, argument: object) -> Any:
+    def call(name: str, *arguments: object) -> Any:
         method = ActorMethod(actor._runtime, actor._ref, actor._route, name, 1, _ATTEMPTS_MAX, "")
-        ref = method.remote(argument)
+        ref = method.remote(*arguments)
         try:
             return actor._runtime.getter.get_one(ref, _SILENT_WAIT_S)
         except errors.GetTimeoutError:
@@ -91,7 +98,8 @@ def apply_upgrade(actor: ActorHandle, spec: UpgradeSpec) -> None:
     failure = None
     for attempt in range(_ATTEMPTS_MAX):
         own = spec._replace(request=spec.request + bytes([attempt]))
-        failure = call(UPGRADE, own) or call("__zray_upgrade_failure__", own.request)
+        arguments = (own, True) if cancels_tasks else (own,)  # Release 0.6 takes only the spec.
+        failure = call(UPGRADE, *arguments) or call("__zray_upgrade_failure__", own.request)
         if failure not in (None, WORKER_DIED):
             break
     else:

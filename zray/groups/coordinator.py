@@ -209,12 +209,14 @@ class Coordinator:
                 await reviver.set_size.remote(size)
             await asyncio.sleep(_INVALIDATION_S)
 
-    async def upgrade(self, spec: UpgradeSpec, captured: list[ObjectRef[Any]]) -> None:
+    async def upgrade(
+        self, spec: UpgradeSpec, captured: list[ObjectRef[Any]], cancels_tasks: bool = False
+    ) -> None:
         """Upgrade one member after the other. Later members get the class if all have taken it."""
         async with self._resizing:
             try:
                 for index, position in enumerate(self._positions):
-                    await self._upgrade_member(index, position.member, spec)
+                    await self._upgrade_member(index, position.member, spec, cancels_tasks)
             finally:
                 self._invalidate()
             await asyncio.to_thread(self._remember, spec, captured)
@@ -224,9 +226,11 @@ class Coordinator:
                 await asyncio.to_thread(call, reviver, "set_upgrade", self._spec.upgrade)
             await asyncio.sleep(_INVALIDATION_S)
 
-    async def _upgrade_member(self, index: int, member: ActorHandle, spec: UpgradeSpec) -> None:
+    async def _upgrade_member(
+        self, index: int, member: ActorHandle, spec: UpgradeSpec, cancels_tasks: bool
+    ) -> None:
         try:
-            await asyncio.to_thread(apply_upgrade, member, spec)
+            await asyncio.to_thread(apply_upgrade, member, spec, cancels_tasks)
         except errors.ActorError as error:
             if member._route.end_reason is not None:
                 return  # Its replacement waits for the end of the upgrade.

@@ -184,11 +184,12 @@ class ActorGroup:
         """Return the actor whose end is the end of the group, for zray.watch()."""
         return self._membership.current_coordinator()
 
-    def _upgrade_group(self, cls: Any, drain_timeout_s: float) -> None:
+    def _upgrade_group(self, cls: Any, drain_timeout_s: float, cancels_tasks: bool) -> None:
         """Do the work of zray.upgrade()."""
         membership = self._membership
         member = membership.view().members[0]
-        membership.request("upgrade", *prepare_upgrade(member, cls, drain_timeout_s))
+        flag = (True,) if cancels_tasks else ()  # A coordinator of release 0.6 lacks it.
+        membership.request("upgrade", *prepare_upgrade(member, cls, drain_timeout_s), *flag)
         membership.fetch([])
         self._attach(membership)  # The group caches its methods.
 

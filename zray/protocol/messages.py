@@ -906,7 +906,8 @@ class QuiesceReply(Rpc, tag=217):
     is_idle means that no call runs, and that all finished calls have committed and replied.
     has_ahead means that a call from the start of the round still runs. is_waiting means that a
     running call may be waiting for a result. longest_call_s is the age of the oldest running call,
-    and longest_call names its method and its actor.
+    and longest_call names its method and its actor. has_work means that an actor's background work
+    has yet to stop, and refuses that it will not.
     """
 
     sender = "worker"
@@ -916,6 +917,8 @@ class QuiesceReply(Rpc, tag=217):
     is_waiting: bool = False
     longest_call_s: Seconds = 0.0
     longest_call: str = ""
+    has_work: bool = False
+    refuses: bool = False
 
 
 class Journaled(Rpc, tag=69):
@@ -1410,6 +1413,8 @@ class Quiesce(Control, tag=216):
     The calls of the class admission may start while a call from the start of the round runs in this
     worker or, with is_needed, in another one. With hands_over, an idle worker hands its own
     unanswered calls over before it replies. A hold_s of 0 ends the hold, and gets no reply.
+    With stop_s, idle actors stop their background work within that time, and save their states.
+    With may_refuse, they cancel no work that their classes have not permitted.
     """
 
     receiver = "worker"
@@ -1418,6 +1423,8 @@ class Quiesce(Control, tag=216):
     admission: Admission = Admission.NONE
     is_needed: bool = False
     hands_over: bool = False
+    stop_s: Seconds = 0.0
+    may_refuse: bool = False
 
 
 class ReleaseActor(Control, tag=106):

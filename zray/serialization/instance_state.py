@@ -217,7 +217,7 @@ class StateCodec:
         Raises:
             SerializationError: a part of the state cannot be pickled.
         """
-        if transient is None or not (transient.replaced or transient.shadowing):
+        if transient is None or not transient.replaced:
             return self._encode(value, transient.substitutes if transient else {}, memo)
         can_save = partial(self._can_save, value)
         transient.update(value, can_save, has_failed=False)
@@ -228,6 +228,10 @@ class StateCodec:
             encoded = self._encode(value, transient.substitutes, memo)
         transient.on_saved(value)
         return encoded
+
+    def refuse_undeclared(self, value: Any, transient: Transient) -> None:
+        """Raise SerializationError if __zray_start__ has created an attribute that may be data."""
+        transient.refuse_undeclared(value, partial(self._can_save, value))
 
     def _can_save(self, instance: Any, attribute: Any) -> bool:
         kind = type(attribute)

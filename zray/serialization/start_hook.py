@@ -1,6 +1,7 @@
 """Runs __zray_start__, and decides which of the attributes that it has set are transient.
 
-- An attribute that the hook creates, or that `__zray_transient__` lists, is transient.
+- An attribute that `__zray_transient__` lists is transient. So is one that the hook creates and
+  that cannot be pickled. Any other attribute that the hook creates may be data, and is refused.
 - An attribute that has existed before stays in the state, unless it holds a *resource*: a value
   that cannot be saved, or that belongs to one process. The state then has its earlier value.
 
@@ -12,17 +13,17 @@ import gc
 import logging
 from collections.abc import Callable, Collection, MutableMapping, MutableSequence
 from functools import cache
-from numbers import Number
 from types import CoroutineType, FunctionType, ModuleType
 from typing import Any
 
+from zray.errors import SerializationError
 from zray.protocol import knobs
 
 from .blob import PLAIN
 from .containers import CONTAINERS
 from .module_sources import is_users_class
 
-START_HOOK, DECLARATION = "__zray_start__", "__zray_transient__"
+START_HOOK, STOP_HOOK, DECLARATION = "__zray_start__", "__zray_stop__", "__zray_transient__"
 UNSET: Any = object()
 """The value of an attribute that does not exist."""
 _WRAPPER_DEPTH = knobs.tunes(3)
@@ -78,9 +79,8 @@ class Transient:
         self.substitutes: dict[str, Any] = {}
         """The value that the state has in place of each such attribute, or UNSET."""
         self.replaced: dict[str, _Replaced] = {}
-        self.shadowing: dict[str, Any] = {}
-        """The _summary() of each created attribute that hides a default of the class. The default
-        suggests that it is data, so its change is reported."""
+        self.undeclared: list[str] = []
+        """The attributes that the hook has created, and that the class does not list."""
 
     def update(self, value: Any, can_save: Callable[[Any], bool], *, has_failed: bool) -> None:
         """Find the resources before a state is encoded, and again if that has failed."""
@@ -96,28 +96,17 @@ class Transient:
             each.on_saved(getattr(value, name, None))
             if each.is_resource and not each.is_silent:
                 _warn(type(value).__name__, name)
-        for name, summary in self.shadowing.items():
-            if (
-                present := _summary(getattr(value, name, None))
-            ) is not summary and present != summary:
-                _warn_of_default(type(value).__name__, name)
 
-
-def _summary(value: Any) -> Any:
-    """Return a scalar itself, the length of a container, or None for a flag or any other object."""
-    if isinstance(value, CONTAINERS):
-        return len(value)
-    return value if type(value) is not bool and isinstance(value, Number | str | bytes) else None
-
-
-@cache
-def _warn_of_default(cls: str, name: str) -> None:
-    _log.warning(
-        "zray: the change of %s.%s is not saved, because __zray_start__ has created that attribute"
-        " over a default of the class. Set it in __init__ or __setstate__, or confirm this with"
-        " `%s = [%r]` in the class",
-        *(cls, name, DECLARATION, name),
-    )
+    def refuse_undeclared(self, value: Any, can_save: Callable[[Any], bool]) -> None:
+        """Raise SerializationError if the hook has created an attribute that may be data."""
+        names = [each for each in self.undeclared if can_save(getattr(value, each))]
+        if names and (names := [*filter(saved_names(value).__contains__, names)]):
+            raise SerializationError(
+                f"{type(value).__name__}.{START_HOOK} has created {', '.join(names)}, which zray"
+                " would not save. If that is data, set it in __init__, and for stored instances in"
+                " __setstate__. Otherwise put this line into the class:"
+                f" {DECLARATION} = {[*declared_transient(value), *names]}"
+            )
 
 
 @cache
@@ -149,6 +138,10 @@ def _wraps(value: Any, inner: Any) -> bool:
 
 def has_start_hook(value: Any) -> bool:
     return hasattr(type(value), START_HOOK)
+
+
+def has_stop_hook(value: Any) -> bool:
+    return hasattr(type(value), STOP_HOOK)
 
 
 def run_start_hook(value: Any, wait: Callable[[Any], object] | None = None) -> Transient:
@@ -186,8 +179,8 @@ def transient_since(before: dict[str, Any], value: Any) -> Transient:
             continue
         if earlier is UNSET or name in declared:
             transient.substitutes[name] = earlier
-            if name not in declared and _summary(getattr(type(value), name, None)) is not None:
-                transient.shadowing[name] = _summary(new)
+            if name not in declared:
+                transient.undeclared.append(name)
         else:
             transient.replaced[name] = _Replaced(earlier, new)
     return transient
@@ -197,6 +190,13 @@ def attributes_of(value: Any) -> dict[str, Any]:
     state: Any = object.__getstate__(value)
     slots = state[1] if type(state) is tuple else {}
     return {**getattr(value, "__dict__", {}), **slots}
+
+
+def saved_names(value: Any) -> set[str]:
+    """Return the names of the attributes that an instance's __getstate__ keeps."""
+    state = value.__getstate__()
+    parts = state if type(state) is tuple else (state,)
+    return {name for part in parts if type(part) is dict for name in [*part]}
 
 
 def set_attributes(value: Any, attributes: dict[str, Any]) -> None:

@@ -7,7 +7,7 @@ for the replay, and redone afterwards. If the replay has changed one, the hook r
 
 import contextlib
 import hashlib
-from collections.abc import Collection, Generator
+from collections.abc import Collection, Generator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
@@ -63,11 +63,15 @@ class HookRunner:
         if before is not None and self._digest(names) == before:
             set_attributes(instance.value, assigned)
             return
-        rng = rng_state.dump_rng_state()
+        self.run_again({name: each.earlier for name, each in replaced.items() if name in left_out})
+
+    def run_again(self, resources: Mapping[str, Any] = {}) -> None:
+        """Release what the hook has acquired, reset those attributes too, and run the hook."""
+        instance, rng = self._instance, rng_state.dump_rng_state()
         with self._parts.outside_journal():
             instance.stop_started()
-        resources = {name: each.earlier for name, each in replaced.items() if name in left_out}
-        set_attributes(instance.value, instance.transient.substitutes | resources)
+        instance.reset_transients()
+        set_attributes(instance.value, {**resources})
         self.run()
         rng_state.load_rng_state(rng)
 

@@ -1,0 +1,209 @@
+"""Ends the background work of an actor or a key before its last save.
+
+zray cannot know whether a task holds data, so only __zray_stop__ permits it to cancel one. A stop
+has two steps. settle() runs that hook, or waits for the tasks of calls if the class has none. If
+work is left that zray may not cancel, the stop is refused, or reports that work. cancel_tasks()
+follows, so that the saved state has the effects of the tasks' `finally` clauses.
+
+These coroutines run on the actor's loop. Without a loop they never yield, and run_now() runs them.
+"""
+
+import asyncio
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from dataclasses import dataclass
+from functools import partial
+from inspect import isawaitable, iscoroutinefunction
+from math import inf
+from types import FrameType
+from typing import Any
+
+from zray.client.core_worker import CoreWorker
+from zray.interrupts.reentrancy import calls_user_code
+from zray.protocol import knobs
+from zray.protocol.limits import UPGRADE_DRAIN_S
+from zray.protocol.sizes import listed
+from zray.serialization.exception_fields import one_line
+from zray.serialization.start_hook import STOP_HOOK, has_stop_hook
+
+from ..execution_context import ExecutionContext
+from .background_work import Work, describe, is_running, origins
+from .references import callers_of
+
+POLL_S = 0.005
+END_S = 1.0
+"""The time that cancelled tasks and signalled threads get to end."""
+ADVICE = (
+    f"Add a method that lets the work finish, such as `async def {STOP_HOOK}(self): await"
+    " self.queue.join()`. An empty one lets zray cancel the work"
+)
+_NAMES_SHOWN = knobs.counts(5)
+"""The number of calls, tasks or threads that a message names. It counts the others."""
+_SIGNAL = signal.SIGRTMIN + 1
+_now = time.monotonic
+
+
+@dataclass(eq=False)
+class Stop:
+    """One upgrade, eviction, move or exit, with its limits and its result."""
+
+    may_refuse: bool
+    timeout_s: float = UPGRADE_DRAIN_S
+    """The time limit of each hook."""
+    patience_s: float = END_S
+    """The wait for the tasks of calls, if the class has no hook."""
+    deadline: float = inf
+    """The time.monotonic() that cuts both short."""
+    refusal: str = ""
+    """Set if an actor or a key goes on with its work."""
+    failure: str = ""
+    """Set if a hook has raised an exception or has overrun its limit."""
+
+    @property
+    def obstacle(self) -> str:
+        """The reason why an upgrade must not follow, or ""."""
+        reason = self.refusal or (self.failure if self.may_refuse else "")
+        return reason and f"{reason}. Pass cancel_tasks=True to upgrade it regardless"
+
+
+@dataclass(eq=False)
+class Stopper:
+    """The background work of one instance. `find` returns the part of it that is running."""
+
+    context: ExecutionContext
+    name: str
+    value: Any
+    find: Callable[[], list[Work]]
+    has_stopped_work: bool = False
+    """Whether the hook has run or a task was cancelled, so the instance must start again."""
+
+    @calls_user_code
+    async def stop(self, stop: Stop) -> bool:
+        """Take both steps, and return what settle() does."""
+        if is_settled := await self.settle(stop):
+            await self.cancel_tasks()
+        return is_settled
+
+    @calls_user_code
+    async def settle(self, stop: Stop) -> bool:
+        """Let the work finish. Return False, with `stop.refusal`, if it must go on."""
+        if has_stop_hook(self.value):
+            self.has_stopped_work = True
+            limit_s = max(0.0, min(stop.timeout_s, stop.deadline - _now()))
+            if not (cause := await self._run_hook(limit_s)):
+                return True
+            stop.failure, advice = cause, "The hook may have stopped other work"
+        else:
+            until = min(_now() + stop.patience_s, stop.deadline)
+            await _wait(lambda: not any(map(_may_end, self.find())), until)
+            cause, advice = f"its class has no {STOP_HOOK}", ADVICE
+        if not (names := some_of(map(describe, self.find()))):
+            return True
+        if stop.may_refuse:
+            stop.refusal = f"{self.name} still runs its {names}, and {cause}. {advice}"
+            return False
+        report_ended(self.name, names, cause if self.has_stopped_work else f"{cause}. {advice}")
+        return True
+
+    async def cancel_tasks(self) -> None:
+        """Cancel the tasks after settle(), and report the work that does not end."""
+        work, has_hook = self.find(), has_stop_hook(self.value)
+        for task in (tasks := [each for each in work if isinstance(each, asyncio.Task)]):
+            self.has_stopped_work = True
+            task.get_loop().call_soon_threadsafe(task.cancel)
+        awaited = work if has_hook else tasks  # Only a hook can signal a thread.
+        await _wait(lambda: not any(map(is_running, awaited)), _now() + END_S)
+        if has_hook and (names := some_of(map(describe, filter(is_running, work)))):
+            report_ended(self.name, names, f"its {STOP_HOOK} must end that work")
+
+    @calls_user_code
+    async def _run_hook(self, limit_s: float) -> str:
+        """Run __zray_stop__, and return why it has failed, or ""."""
+        until, late = _now() + limit_s, f"its {STOP_HOOK} has not returned within {limit_s:.3g} s"
+        timeout = None
+        try:
+            hook = getattr(self.value, STOP_HOOK)
+            if isawaitable(result := _call_until(self.context.runtime, hook, until)):
+                async with asyncio.timeout(until - _now()) as timeout:
+                    await result
+        except _Overrun:
+            return late
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise  # Otherwise the hook has only awaited a task that it had cancelled.
+        except Exception as error:
+            if timeout is None or not timeout.expired():
+                self.context.report_failure(f"{self.name}.{STOP_HOOK}", error)
+                return f"its {STOP_HOOK} has raised {one_line(error)}"
+        return late if timeout is not None and timeout.expired() else ""
+
+
+def upgrade_stop(drain_timeout_s: float, *, cancels_tasks: bool) -> Stop:
+    return Stop(not cancels_tasks, drain_timeout_s, END_S if cancels_tasks else drain_timeout_s)
+
+
+def report_ended(actor: str, work: str, cause: str) -> None:
+    text = f"zray: {actor} stops with its {work}, so work in progress may be lost: {cause}"
+    print(text, file=sys.stderr)
+
+
+@calls_user_code
+def run_now[T](coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine of a Stopper in a thread without an event loop."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("only a loop can suspend a stop")
+
+
+def some_of(names: Iterable[str]) -> str:
+    return listed([*names], _NAMES_SHOWN, lambda: knobs.reached("_NAMES_SHOWN"))
+
+
+def _may_end(work: Work) -> bool:
+    """Return False for the tasks of __init__ and __zray_start__, which are usually endless."""
+    return work not in origins or origins[work].is_from_call
+
+
+async def _wait(is_done: Callable[[], bool], until: float) -> None:
+    while not is_done() and _now() < until:
+        if asyncio._get_running_loop() is None:
+            time.sleep(POLL_S)
+        else:
+            await asyncio.sleep(POLL_S)
+
+
+# -- The time limit of a plain hook --------------------------------------------------------------
+
+
+class _Overrun(BaseException):
+    """Interrupts a plain hook."""
+
+
+@calls_user_code
+def _call_until(runtime: CoreWorker, hook: Callable[[], Any], until: float) -> Any:
+    """Call a hook. In the main thread, a signal interrupts it once `until` has passed."""
+    thread = threading.get_ident()
+    if iscoroutinefunction(hook) or thread != threading.main_thread().ident:
+        return hook()
+    interrupt = partial(signal.pthread_kill, thread, _SIGNAL)
+    signal.signal(_SIGNAL, _on_signal)
+    with runtime.lock:
+        runtime.timers.set_alarm(interrupt, until)
+    try:
+        return hook()
+    finally:
+        with runtime.lock:
+            runtime.timers.alarms.pop(interrupt, None)
+
+
+def _on_signal(_number: int, frame: FrameType | None) -> None:
+    """Raise only inside a late hook, because a shard runs other keys while a hook waits."""
+    for each in callers_of(frame and frame.f_back):
+        if each.f_code is _call_until.__code__ and each.f_locals["until"] <= _now():
+            raise _Overrun

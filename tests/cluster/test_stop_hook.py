@@ -1,0 +1,386 @@
+"""Tests that only __zray_stop__ lets zray end background work, and that its effects are saved."""
+
+import asyncio
+import queue
+import threading
+import time
+
+import pytest
+
+import zray
+from tests.printed import printed
+from tests.waiting import wait_until
+from zray.errors import SerializationError, UpgradeError, UserError
+
+pytestmark = pytest.mark.slow
+ROWS = [1, 2, 3]
+
+
+class Flusher:
+    """Its loop swaps the buffer, and holds that batch until the hook or a call opens the gate."""
+
+    __zray_transient__ = ("gate", "busy")
+
+    def __init__(self, _key=None):
+        self.buffer, self.written, self.starts = [], [], 0
+
+    def __zray_start__(self):
+        self.starts += 1
+        self.gate, self.busy = asyncio.Event(), False
+        self.task = asyncio.create_task(self.flush())
+
+    async def flush(self):
+        while True:
+            batch, self.buffer = self.buffer, []
+            if batch:
+                self.busy = True
+                await self.gate.wait()
+                self.written += batch
+                self.busy = False
+            await asyncio.sleep(0.001)
+
+    async def add(self, rows):
+        self.buffer += rows
+        while not self.busy:
+            await asyncio.sleep(0.001)
+
+    async def open(self):
+        self.gate.set()
+
+    async def read(self):
+        return self.written
+
+    async def grow(self):
+        self.document = bytes(1 << 20)
+
+
+class Stopping(Flusher):
+    async def __zray_stop__(self):
+        self.gate.set()
+        while self.busy:
+            await asyncio.sleep(0.001)
+
+
+class Threaded:
+    __zray_transient__ = ("items", "gate")
+
+    def __init__(self, _key=None):
+        self.written = []
+
+    def __zray_start__(self):
+        self.items, self.gate = queue.Queue(), threading.Event()
+        self.thread = threading.Thread(target=self.flush, daemon=True)
+        self.thread.start()
+
+    def flush(self):
+        self.gate.wait()
+        while (rows := self.items.get()) is not None:
+            self.written += rows
+
+    def add(self, rows):
+        self.items.put(rows)
+
+    def open(self):
+        self.gate.set()
+
+    def read(self):
+        return self.written
+
+    def grow(self):
+        self.document = bytes(1 << 20)
+
+
+class Joining(Threaded):
+    def __zray_stop__(self):
+        self.gate.set()
+        self.items.put(None)
+        self.thread.join()
+
+
+SINGLES = {
+    "plain": {},
+    "shared": {"isolation": "shared"},
+    "threads": {"max_concurrency": 2},
+    "state": {"recovery": "state"},
+    "shared state": {"recovery": "state", "isolation": "shared"},
+    "replay": {"recovery": "replay"},
+}
+KINDS = [*SINGLES, "key"]
+
+
+def create(cls, kind, **options):
+    """Return what upgrade() takes, and a handle."""
+    if kind == "key":
+        keys = zray.KeyedActors(cls, name=f"{cls.__name__}{time.time_ns()}", shards=1, **options)
+        return keys, keys["a"]
+    actor = zray.remote(cls).options(**SINGLES[kind], **options).remote()
+    return actor, actor
+
+
+def get(ref):
+    return zray.get(ref, timeout=60)
+
+
+def pairs(async_class, sync_class, kinds=KINDS):
+    found = [(async_class, each) for each in kinds if each not in ("threads", "replay")]
+    return [*found, *((sync_class, each) for each in kinds)]
+
+
+@pytest.mark.parametrize(("cls", "kind"), pairs(Stopping, Joining))
+def test_an_upgrade_saves_what_the_hook_lets_the_work_finish(node, capfd, cls, kind):
+    target, actor = create(cls, kind)
+    for count in (1, 2):
+        get(actor.add.remote(ROWS))
+        zray.upgrade(target, cls)
+        assert get(actor.read.remote()) == ROWS * count
+    assert "zray" not in printed(capfd)
+
+
+@pytest.mark.parametrize(("cls", "kind"), pairs(Flusher, Threaded, [*SINGLES]))
+def test_an_upgrade_without_the_hook_is_refused_and_the_work_goes_on(node, cls, kind):
+    target, actor = create(cls, kind)
+    get(actor.add.remote(ROWS))
+    with pytest.raises(UpgradeError, match=r"flush.*has no __zray_stop__.*cancel_tasks=True"):
+        zray.upgrade(target, Stopping if cls is Flusher else Joining, drain_timeout=0.2)
+    get(actor.open.remote())
+    wait_until(lambda: get(actor.read.remote()) == ROWS)
+
+
+@pytest.mark.parametrize("cls", [Flusher, Threaded])
+def test_a_key_whose_start_leaves_work_needs_the_hook(node, cls):
+    _keys, key = create(cls, "key")
+    for _ in range(2):
+        with pytest.raises(UserError, match=r"flush.*async def __zray_stop__"):
+            get(key.read.remote())
+
+
+class Export:
+    def __init__(self, _key=None):
+        self.status = "new"
+
+    async def start(self, path):
+        self.status = "running"
+        asyncio.get_running_loop().create_task(self.run(path))
+
+    async def run(self, path):
+        try:
+            while not path.exists():
+                await asyncio.sleep(0.001)
+            self.status = "done"
+        except asyncio.CancelledError:
+            self.status = "cancelled"
+            raise
+
+    async def read(self):
+        return self.status
+
+    async def grow(self):
+        self.document = bytes(1 << 20)
+
+
+@pytest.mark.parametrize("kind", ["plain", "shared", "state", "key"])
+def test_the_task_of_a_call_ends_only_by_itself_or_by_the_option(node, capfd, tmp_path, kind):
+    target, actor = create(Export, kind)
+    get(actor.start.remote(tmp_path / "never"))
+    with pytest.raises(UpgradeError, match=r"Export\.run"):
+        zray.upgrade(target, Export, drain_timeout=0.2)
+    assert get(actor.read.remote()) == "running"
+    zray.upgrade(target, Export, cancel_tasks=True)
+    assert get(actor.read.remote()) == "cancelled"
+    assert "stops with its asyncio task Export.run" in printed(capfd)
+    get(actor.start.remote(tmp_path / "go"))
+    threading.Timer(0.2, (tmp_path / "go").touch).start()
+    zray.upgrade(target, Export, drain_timeout=60)
+    assert get(actor.read.remote()) == "done"
+
+
+class Stuck(Flusher):
+    async def __zray_stop__(self):
+        await asyncio.Event().wait()
+
+
+class Blocked(Threaded):
+    def __zray_stop__(self):
+        self.thread.join()
+
+
+@pytest.mark.parametrize(("cls", "kind"), pairs(Stuck, Blocked, ["plain", "state", "key"]))
+def test_a_hook_that_overruns_its_limit_fails_the_upgrade_and_loses_nothing(node, cls, kind):
+    target, actor = create(cls, kind)
+    get(actor.add.remote(ROWS))
+    with pytest.raises(UpgradeError, match=r"__zray_stop__ has not returned within 0\.3 s"):
+        zray.upgrade(target, cls, drain_timeout=0.3)
+    get(actor.open.remote())
+    wait_until(lambda: get(actor.read.remote()) == ROWS)
+
+
+class Failing(Stopping):
+    async def __zray_stop__(self):
+        await super().__zray_stop__()
+        self.task.cancel()
+        await asyncio.wait([self.task])
+        raise OSError("no disk")
+
+
+@pytest.mark.parametrize("kind", ["plain", "state", "key"])
+def test_work_that_a_failed_hook_has_ended_starts_again(node, kind):
+    target, actor = create(Failing, kind)
+    get(actor.add.remote(ROWS))
+    with pytest.raises(UpgradeError, match="__zray_stop__ has raised OSError: no disk"):
+        zray.upgrade(target, Stopping)
+    get(actor.open.remote())
+    get(actor.__ray_call__.remote(lambda self: self.buffer.extend(ROWS)))
+    wait_until(lambda: get(actor.read.remote()) == ROWS * 2)
+
+
+def fill_memory(keys):
+    for number in range(40):
+        get(keys[number].grow.remote())
+
+
+@pytest.mark.parametrize("cls", [Stopping, Joining])
+def test_an_eviction_saves_what_the_hook_lets_the_work_finish(node, cls):
+    keys, key = create(cls, "key")
+    get(key.add.remote(ROWS))
+    fill_memory(keys)
+    assert get(key.read.remote()) == ROWS
+
+
+def test_a_task_keeps_a_key_without_the_hook_in_memory(node, tmp_path):
+    keys, key = create(Export, "key")
+    get(key.start.remote(tmp_path / "go"))
+    fill_memory(keys)
+    (tmp_path / "go").touch()
+    wait_until(lambda: get(key.read.remote()) == "done")
+
+
+def test_a_key_commits_what_its_finished_task_has_changed(node, tmp_path):
+    class Viewed(Export):
+        @zray.method(read_only=True)
+        def view(self):
+            return self.status
+
+    keys, key = create(Viewed, "key")
+    get(key.start.remote(tmp_path / "go"))
+    (tmp_path / "go").touch()
+    wait_until(lambda: get(key.view.remote()) == "done")
+    zray.kill(keys, no_restart=False)
+    assert get(key.view.remote()) == "done"
+
+
+def durable(cls, kind, folder, name="a"):
+    if kind == "key":
+        return zray.KeyedActors(cls, name=name, shards=1, durable=folder)["a"]
+    return zray.remote(cls).options(**SINGLES[kind], name=name, durable=folder).remote()
+
+
+@pytest.mark.parametrize(("cls", "kind"), pairs(Stopping, Joining, ["state", "replay", "key"]))
+def test_a_clean_exit_runs_the_hook_before_the_last_save(no_runtime, tmp_path, cls, kind):
+    for count in range(3):
+        with zray.init("local", num_cpus=1):
+            actor = durable(cls, kind, tmp_path)
+            assert get(actor.read.remote()) == ROWS * count
+            get(actor.add.remote(ROWS))
+
+
+@pytest.mark.parametrize("kind", ["state", "key"])
+def test_a_hook_may_pass_its_rows_to_an_actor_that_has_stopped(no_runtime, tmp_path, kind):
+    class Source:
+        def __init__(self, _key=None):
+            self.sink = None
+
+        async def use(self, sink):
+            self.sink = sink
+
+        async def __zray_stop__(self):
+            while not (tmp_path / "stopped").exists():
+                await asyncio.sleep(0.001)
+            await self.sink.add.remote(ROWS)
+
+    class Sink(Stopping):
+        async def __zray_stop__(self):
+            await super().__zray_stop__()
+            (tmp_path / "stopped").touch()
+
+    with zray.init("local", num_cpus=1):
+        source, sink = durable(Source, kind, tmp_path, "s"), durable(Sink, kind, tmp_path)
+        get([source.use.remote(sink), sink.read.remote()])
+    with zray.init("local", num_cpus=1):
+        assert get(durable(Sink, kind, tmp_path).read.remote()) == ROWS
+
+
+@pytest.mark.parametrize("kind", ["state", "key"])
+def test_a_clean_exit_reports_the_tasks_that_it_ends(no_runtime, capfd, tmp_path, kind):
+    with zray.init("local", num_cpus=1):
+        actor = durable(Export, kind, tmp_path)
+        get(actor.start.remote(tmp_path / "never"))
+    assert "stops with its asyncio task Export.run" in capfd.readouterr().err
+    with zray.init("local", num_cpus=1):
+        assert get(durable(Export, kind, tmp_path).read.remote()) == "cancelled"
+
+
+@pytest.mark.parametrize(("cls", "kind"), pairs(Stopping, Joining))
+def test_the_hook_precedes_the_shutdown_hook_of_an_actor_that_exits(node, tmp_path, cls, kind):
+    class Exiting(cls):
+        def __ray_shutdown__(self):
+            (tmp_path / "new").write_text(repr(self.written))
+            (tmp_path / "new").rename(tmp_path / "written")
+
+    _target, actor = create(Exiting, kind)
+    get(actor.add.remote(ROWS))
+    actor.__ray_terminate__.remote()
+    wait_until((tmp_path / "written").exists)
+    assert (tmp_path / "written").read_text() == repr(ROWS)
+
+
+# -- The attributes of __zray_start__ --------------------------------------------------------------
+
+
+class Account:
+    def __init__(self, _key=None):
+        self.count = 0
+
+    def pay(self):
+        self.count += 1
+        return self.count
+
+
+class Undeclared(Account):
+    __zray_transient__ = ("client",)
+
+    def __zray_start__(self):
+        self.client, self.lock = None, threading.Lock()
+        if not hasattr(self, "payments"):
+            self.payments = []
+
+
+LINE = r"__zray_transient__ = \['client', 'payments'\]"
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_an_undeclared_attribute_that_could_be_saved_is_refused(node, kind):
+    policy = zray.RestartPolicy(on=(Exception,), max_restarts=2, backoff=0)
+    _target, actor = create(Undeclared, kind, restart_policy=policy)
+    with pytest.raises(SerializationError, match=LINE):
+        get(actor.pay.remote())
+
+
+@pytest.mark.parametrize("kind", ["plain", "state", "replay"])
+def test_an_upgrade_to_such_a_class_fails_and_keeps_the_state(node, kind):
+    target, actor = create(Account, kind)
+    get(actor.pay.remote())
+    with pytest.raises(UpgradeError, match=LINE):
+        zray.upgrade(target, Undeclared)
+    assert get(actor.pay.remote()) == 2
+
+
+@pytest.mark.parametrize("kind", ["state", "key"])
+def test_an_attribute_that_getstate_drops_needs_no_declaration(node, kind):
+    class Cached(Account):
+        def __zray_start__(self):
+            self.cache = {}
+
+        def __getstate__(self):
+            return {"count": self.count}
+
+    assert get(create(Cached, kind)[1].pay.remote()) == 1
