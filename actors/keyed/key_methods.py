@@ -260,9 +260,8 @@ class KeyMethods(Instance):
     @calls_user_code
     def _stop(self) -> None:
         turn = self._turn
-        assert turn.local is not None
-        assert turn.local.stop is not None
-        if self._activations.stop(turn, turn.local.stop):
+        stop = turn.local and turn.local.stop
+        if stop and self._activations.stop(turn, stop):
             turn.end = turn.end or RESTARTS
 
     def _kill(self, no_restart: bool) -> None:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
 from zray.client.task_context import Execution, ExecutionInfo
+from zray.serialization.start_hook import STOP_HOOK
 from zray.session.routes import HeldCalls
 
 from ..actor_call import ActorCall
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
 UNLOAD = "__zray_unload__"
 """The method of a turn that only ends an activation."""
-STOP = "__zray_stop_key__"
+STOP = STOP_HOOK
 """The method of a last turn, which stops the key's background work and then ends its activation."""
 SAVE = "__zray_save__"
 """The method of a turn that only commits what a finished task has changed."""

@@ -46,8 +46,7 @@ class SerialStops:
         """Stop an actor's work and save its state. Return False if that was not needed."""
         if not self.is_needed(instance):
             return False
-        if (recovery := recovery_of(instance)) is not None and not recovery.commits.is_in_call:
-            recovery.parts.checkpointer.commit()
+        recovery = _committed(instance)
         stopper, instance.is_stopping = self._stopper(instance), True
         with self._outside_calls(instance, STOP_HOOK):
             if instance.loop is None:
@@ -66,7 +65,7 @@ class SerialStops:
         instance.restart, instance.is_stopping = None, False
         if not (has_stopped_work and has_start_hook(instance.value)):
             return
-        recovery, timers = recovery_of(instance), self._context.runtime.call_timers
+        recovery, timers = _committed(instance), self._context.runtime.call_timers
         try:
             with self._calls.entered(_execution(instance, START_HOOK)):
                 if recovery is None:
@@ -91,6 +90,13 @@ class SerialStops:
 
 def _execution(instance: Instance, hook: str) -> Execution:
     return Execution(b"", 0, f"{instance.class_name}.{hook}", instance.info)
+
+
+def _committed(instance: Instance) -> Recovery | None:
+    """Return an actor's journal, once the finished calls need not wait for a hook."""
+    if (recovery := recovery_of(instance)) is not None and not recovery.commits.is_in_call:
+        recovery.parts.checkpointer.commit()
+    return recovery
 
 
 def _save(instance: Instance, recovery: Recovery) -> None:

@@ -157,7 +157,7 @@ class Dispatcher:
                 current_task.local.set(running)
             while taken is not None:
                 if recovery is not None:
-                    if recovery.shares_worker or type(taken) is not ActorCall:
+                    if recovery.shares_worker or type(taken) is not ActorCall or instance.restart:
                         self.run_journaled(instance, taken, span)
                     else:  # Inlines run_journaled().
                         recovery.run(taken, span)

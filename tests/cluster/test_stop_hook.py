@@ -127,13 +127,14 @@ def pairs(async_class, sync_class, kinds=KINDS):
 
 
 @pytest.mark.parametrize(("cls", "kind"), pairs(Stopping, Joining))
-def test_an_upgrade_saves_what_the_hook_lets_the_work_finish(node, capfd, cls, kind):
+def test_an_upgrade_saves_what_the_hook_lets_the_work_finish(node, cls, kind):
     target, actor = create(cls, kind)
-    for count in (1, 2):
-        get(actor.add.remote(ROWS))
-        zray.upgrade(target, cls)
-        assert get(actor.read.remote()) == ROWS * count
-    assert "zray" not in printed(capfd)
+    with printed() as output:
+        for count in (1, 2):
+            get(actor.add.remote(ROWS))
+            zray.upgrade(target, cls)
+            assert get(actor.read.remote()) == ROWS * count
+    assert not output()
 
 
 @pytest.mark.parametrize(("cls", "kind"), pairs(Flusher, Threaded, [*SINGLES]))
@@ -179,15 +180,16 @@ class Export:
 
 
 @pytest.mark.parametrize("kind", ["plain", "shared", "state", "key"])
-def test_the_task_of_a_call_ends_only_by_itself_or_by_the_option(node, capfd, tmp_path, kind):
+def test_the_task_of_a_call_ends_only_by_itself_or_by_the_option(node, tmp_path, kind):
     target, actor = create(Export, kind)
     get(actor.start.remote(tmp_path / "never"))
     with pytest.raises(UpgradeError, match=r"Export\.run"):
         zray.upgrade(target, Export, drain_timeout=0.2)
     assert get(actor.read.remote()) == "running"
-    zray.upgrade(target, Export, cancel_tasks=True)
-    assert get(actor.read.remote()) == "cancelled"
-    assert "stops with its asyncio task Export.run" in printed(capfd)
+    with printed() as output:
+        zray.upgrade(target, Export, cancel_tasks=True)
+        assert get(actor.read.remote()) == "cancelled"
+        wait_until(lambda: "stops with its asyncio task Export.run" in output())
     get(actor.start.remote(tmp_path / "go"))
     threading.Timer(0.2, (tmp_path / "go").touch).start()
     zray.upgrade(target, Export, drain_timeout=60)
@@ -266,57 +268,6 @@ def test_a_key_commits_what_its_finished_task_has_changed(node, tmp_path):
     wait_until(lambda: get(key.view.remote()) == "done")
     zray.kill(keys, no_restart=False)
     assert get(key.view.remote()) == "done"
-
-
-def durable(cls, kind, folder, name="a"):
-    if kind == "key":
-        return zray.KeyedActors(cls, name=name, shards=1, durable=folder)["a"]
-    return zray.remote(cls).options(**SINGLES[kind], name=name, durable=folder).remote()
-
-
-@pytest.mark.parametrize(("cls", "kind"), pairs(Stopping, Joining, ["state", "replay", "key"]))
-def test_a_clean_exit_runs_the_hook_before_the_last_save(no_runtime, tmp_path, cls, kind):
-    for count in range(3):
-        with zray.init("local", num_cpus=1):
-            actor = durable(cls, kind, tmp_path)
-            assert get(actor.read.remote()) == ROWS * count
-            get(actor.add.remote(ROWS))
-
-
-@pytest.mark.parametrize("kind", ["state", "key"])
-def test_a_hook_may_pass_its_rows_to_an_actor_that_has_stopped(no_runtime, tmp_path, kind):
-    class Source:
-        def __init__(self, _key=None):
-            self.sink = None
-
-        async def use(self, sink):
-            self.sink = sink
-
-        async def __zray_stop__(self):
-            while not (tmp_path / "stopped").exists():
-                await asyncio.sleep(0.001)
-            await self.sink.add.remote(ROWS)
-
-    class Sink(Stopping):
-        async def __zray_stop__(self):
-            await super().__zray_stop__()
-            (tmp_path / "stopped").touch()
-
-    with zray.init("local", num_cpus=1):
-        source, sink = durable(Source, kind, tmp_path, "s"), durable(Sink, kind, tmp_path)
-        get([source.use.remote(sink), sink.read.remote()])
-    with zray.init("local", num_cpus=1):
-        assert get(durable(Sink, kind, tmp_path).read.remote()) == ROWS
-
-
-@pytest.mark.parametrize("kind", ["state", "key"])
-def test_a_clean_exit_reports_the_tasks_that_it_ends(no_runtime, capfd, tmp_path, kind):
-    with zray.init("local", num_cpus=1):
-        actor = durable(Export, kind, tmp_path)
-        get(actor.start.remote(tmp_path / "never"))
-    assert "stops with its asyncio task Export.run" in capfd.readouterr().err
-    with zray.init("local", num_cpus=1):
-        assert get(durable(Export, kind, tmp_path).read.remote()) == "cancelled"
 
 
 @pytest.mark.parametrize(("cls", "kind"), pairs(Stopping, Joining))

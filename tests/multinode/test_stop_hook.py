@@ -1,13 +1,16 @@
-"""A drain and a stop of a node run __zray_stop__, and save what that hook leaves."""
+"""A drain, a node's stop and a program's exit run __zray_stop__, and save what that hook leaves."""
 
+import asyncio
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 import zray
-from tests.cluster.test_stop_hook import ROWS, Export, Joining, Stopping, get
+from tests.cluster.test_stop_hook import ROWS, SINGLES, Export, Joining, Stopping, get, pairs
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 OPTIONS = {"num_cpus": 0, "max_restarts": -1, "resources": {"slot": 0.01}}
@@ -18,6 +21,10 @@ def create(cls, kind, name):
         return zray.KeyedActors(cls, name=name, shards=1, survives="node", **OPTIONS)["a"]
     journal = {} if kind == "plain" else {"recovery": kind, "survives": "node"}
     return zray.remote(cls).options(**OPTIONS, **journal).remote()
+
+
+def is_running(pid):
+    return psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
 
 
 @pytest.mark.parametrize("way", ["drain", "sigterm", "stop"])
@@ -55,11 +62,63 @@ def test_a_planned_stop_loses_no_accepted_item(cluster, tmp_path, way):
     command = {
         "drain": [cli, "drain", "self", "--timeout", "60", "--dir", leaving.directory],
         "stop": [cli, "stop", "--dir", leaving.directory],
-        "sigterm": ["sh", "-c", f"kill {leaving.pid}; tail --pid {leaving.pid} -f /dev/null"],
+        "sigterm": ["sh", "-c", f"kill {leaving.pid}"],
     }
     subprocess.run(command[way], stdin=subprocess.DEVNULL, check=True, timeout=90)
+    wait_until(lambda: not is_running(leaving.pid), timeout_s=90)
     assert get([each.read.remote() for each in actors]) == [ROWS] * len(actors)
     assert get([each.read.remote() for each in exports]) == ["cancelled"] * 2
     assert (tmp_path / "plain").read_text() == repr(ROWS)
     get([each.open.remote() for each in sinks])
     assert get([each.read.remote() for each in sinks]) == [ROWS] * 2
+
+
+def durable(cls, kind, folder, name="a"):
+    if kind == "key":
+        return zray.KeyedActors(cls, name=name, shards=1, durable=folder)["a"]
+    return zray.remote(cls).options(**SINGLES[kind], name=name, durable=folder).remote()
+
+
+@pytest.mark.parametrize(("cls", "kind"), pairs(Stopping, Joining, ["state", "replay", "key"]))
+def test_a_clean_exit_runs_the_hook_before_the_last_save(own_nodes, tmp_path, cls, kind):
+    for count in range(3):
+        with zray.init("local", num_cpus=1):
+            actor = durable(cls, kind, tmp_path)
+            assert get(actor.read.remote()) == ROWS * count
+            get(actor.add.remote(ROWS))
+
+
+@pytest.mark.parametrize("kind", ["state", "key"])
+def test_a_hook_may_pass_its_rows_to_an_actor_that_has_stopped(own_nodes, tmp_path, kind):
+    class Source:
+        def __init__(self, _key=None):
+            self.sink = None
+
+        async def use(self, sink):
+            self.sink = sink
+
+        async def __zray_stop__(self):
+            while not (tmp_path / "stopped").exists():
+                await asyncio.sleep(0.001)
+            await self.sink.add.remote(ROWS)
+
+    class Sink(Stopping):
+        async def __zray_stop__(self):
+            await super().__zray_stop__()
+            (tmp_path / "stopped").touch()
+
+    with zray.init("local", num_cpus=1):
+        source, sink = durable(Source, kind, tmp_path, "s"), durable(Sink, kind, tmp_path)
+        get([source.use.remote(sink), sink.read.remote()])
+    with zray.init("local", num_cpus=1):
+        assert get(durable(Sink, kind, tmp_path).read.remote()) == ROWS
+
+
+@pytest.mark.parametrize("kind", ["state", "key"])
+def test_a_clean_exit_reports_the_tasks_that_it_ends(own_nodes, capfd, tmp_path, kind):
+    with zray.init("local", num_cpus=1):
+        actor = durable(Export, kind, tmp_path)
+        get(actor.start.remote(tmp_path / "never"))
+    assert "stops with its asyncio task Export.run" in capfd.readouterr().err
+    with zray.init("local", num_cpus=1):
+        assert get(durable(Export, kind, tmp_path).read.remote()) == "cancelled"
