@@ -38,8 +38,8 @@ INTROSPECTION = {
         "cluster/test_shared_clients.py",
         "cluster/test_upgrade_concurrent.py",
     ],
-    "actors/methods/bytecode.py": ["actors/methods/test_consumers.py"],
-    "actors/methods/consumers.py": ["cluster/test_upgrade_background.py"],
+    "actors/methods/bytecode.py": ["actors/recovery/test_blocking_analysis.py"],
+    "actors/methods/stop_hook.py": ["cluster/test_stop_hook.py"],
     "actors/methods/exit_requests.py": [
         "compat/test_actor_exit.py::test_an_actor_exits_even_if_",
         "compat/test_actor_exit.py::test_a_method_may_catch_",

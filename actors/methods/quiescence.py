@@ -17,8 +17,9 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Executor
+from contextlib import contextmanager
 from functools import partial
 from inspect import isawaitable
 from typing import Any
@@ -77,13 +78,13 @@ class Quiescence:
             return self._save_while_running(is_restarted=not self._stop.may_refuse)[0]
         trial, substitutes = self._save_while_running(is_restarted=True)
         deleted = construction and construction.data.difference(attributes_of(self._value))
+        if construction is not None:
+            stopper.around_hook = partial(self._keeping_flags, substitutes)
         self._settle()
         if construction is not None:  # __init__ must bring back whatever the stop deletes.
             instance.construction = construction._replace(data=deleted or frozenset())
         if (hook := getattr(self._value, "__ray_shutdown__", None)) is not None:
-            # A stop flag that the hook sets must not stop the new loop.
-            flags = {name: each for name, each in self._saved().items() if type(each) is bool}
-            substitutes = flags | substitutes
+            substitutes = self._flags() | substitutes  # A stop flag must not stop the new loop.
             if not self._run("__ray_shutdown__", partial(_call, hook), self._timeout_s):
                 self._warn(f"its __ray_shutdown__ has not returned within {self._timeout_s:g} s")
         self._run("a stop", stopper.cancel_tasks, END_S)
@@ -99,6 +100,19 @@ class Quiescence:
             )
             return trial._replace(failure=failure)
         return saved._replace(failure=self._stop.obstacle)
+
+    def _flags(self) -> dict[str, bool]:
+        return {name: each for name, each in self._saved().items() if type(each) is bool}
+
+    @contextmanager
+    def _keeping_flags(self, substitutes: dict[str, Any]) -> Generator[None]:
+        """Leave a hook's stop flags out of the state, because a second __init__ resets nothing."""
+        before = self._flags()
+        try:
+            yield
+        finally:
+            for name, _value in before.items() - self._flags().items():
+                substitutes.setdefault(name, before[name])
 
     def _settle(self) -> None:
         stop, self._instance.is_stopping = self._stop, True

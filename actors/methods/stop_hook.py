@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
@@ -30,7 +31,7 @@ from zray.serialization.exception_fields import one_line
 from zray.serialization.start_hook import STOP_HOOK, has_stop_hook
 
 from ..execution_context import ExecutionContext
-from .background_work import Work, describe, is_running, origins
+from .background_work import Work, describe, is_running, origins, run_in_steps
 from .references import callers_of
 
 POLL_S = 0.005
@@ -77,6 +78,8 @@ class Stopper:
     name: str
     value: Any
     find: Callable[[], list[Work]]
+    around_hook: Callable[[], AbstractContextManager[None]] = nullcontext
+    """The context of the hook's own code, between two awaits."""
     has_stopped_work: bool = False
     """Whether the hook has run or a task was cancelled, so the instance must start again."""
 
@@ -125,10 +128,11 @@ class Stopper:
         until, late = _now() + limit_s, f"its {STOP_HOOK} has not returned within {limit_s:.3g} s"
         timeout = None
         try:
-            hook = getattr(self.value, STOP_HOOK)
-            if isawaitable(result := _call_until(self.context.runtime, hook, until)):
+            with self.around_hook():
+                result = _call_until(self.context.runtime, getattr(self.value, STOP_HOOK), until)
+            if isawaitable(result):
                 async with asyncio.timeout(until - _now()) as timeout:
-                    await result
+                    await run_in_steps(lambda: result, self.around_hook)
         except _Overrun:
             return late
         except asyncio.CancelledError:

@@ -1,9 +1,8 @@
-"""Tests that an upgrade keeps the state from __init__, and the items of queues in progress."""
+"""Tests that an upgrade keeps the state from __init__, and the jobs of executors."""
 
 import asyncio
 import queue
 import random
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -43,6 +42,9 @@ class Service:
         prepare(self)
 
     async def ping(self):
+        pass
+
+    def __zray_stop__(self):
         pass
 
 
@@ -190,201 +192,18 @@ def test_a_second_init_replaces_no_entry_and_restores_no_deleted_attribute():
         wait_until(lambda: "keeps the saved 'started' of its attribute 'stats'" in output())
 
 
-class Shipping:
-    def __init__(self, kind):
-        self.kind, self.done, self.ticks = kind, [], {"count": 0}
-        self.orders = queue.Queue() if "thread" in kind else asyncio.Queue()
-        self.backlog = []
-
-    def __zray_start__(self):
-        self.ticker, self.pool = asyncio.create_task(count(self.ticks)), ThreadPoolExecutor(1)
-        if "thread" in self.kind:
-            threading.Thread(target=getattr(self, self.kind), daemon=True).start()
-        elif self.kind not in ("call", "pool"):
-            self.tasks = [asyncio.create_task(getattr(self, self.kind)()) for _ in range(2)]
-
-    async def accept(self, seconds):
-        if self.kind == "call":
-            asyncio.create_task(self.ship(seconds))  # noqa: RUF006
-        elif self.kind == "pool":
-            self.pool.submit(lambda done: time.sleep(seconds) or done.append(seconds), self.done)
-        elif "list" in self.kind:
-            self.backlog.append(seconds)
-        else:
-            self.orders.put_nowait(seconds)
-
-    async def ship(self, seconds):
-        self.done.append(await asyncio.sleep(seconds, seconds))
-
-    async def counted(self):
-        while True:
-            seconds = await self.orders.get()
-            try:
-                await self.ship(seconds)
-            finally:
-                self.orders.task_done()
-
-    async def uncounted(self):
-        while True:
-            await self.ship(await self.take())
-
-    async def take(self):
-        return await asyncio.wait_for(self.orders.get(), 999)
-
-    async def polling(self):
-        while True:
-            try:
-                await self.ship(self.orders.get_nowait())
-            except asyncio.QueueEmpty:
-                await asyncio.sleep(0.01)
-
-    async def flushing(self):
-        while True:
-            await asyncio.sleep(0.01)
-            while not self.orders.empty():
-                await self.ship(await self.orders.get())
-
-    async def iterating(self):
-        async def items(orders):
-            while True:
-                yield await orders.get()
-
-        async for seconds in items(self.orders):
-            await self.ship(seconds)
-
-    async def supervised(self):
-        await asyncio.gather(self.uncounted(), self.uncounted())
-
-    async def spawning(self):
-        while True:
-            asyncio.create_task(self.ship(await self.orders.get()))  # noqa: RUF006
-
-    async def list_variable(self):
-        while True:
-            if self.backlog:
-                seconds = self.backlog.pop(0)
-                await self.ship(seconds)
-            else:
-                await asyncio.sleep(0.01)
-
-    async def list_argument(self):
-        while True:
-            await asyncio.sleep(0.01)
-            while self.backlog:
-                await self.ship(self.backlog.pop())
-
-    def polling_thread(self):
-        while True:
-            while not self.orders.empty():
-                time.sleep(seconds := self.orders.get())
-                self.done.append(seconds)
-            time.sleep(0.05)
-
-    def thread(self):
-        while True:
-            time.sleep(seconds := self.orders.get())
-            self.done.append(seconds)
-
-
-class Cancelling(Shipping):
-    async def __ray_shutdown__(self):
-        for task in self.tasks:
-            task.cancel()
-        await asyncio.wait(self.tasks)
-
-
-def check_items_in_upgrades(actor, whole, cls):
-    """`whole` is the actor itself, or the KeyedActors of a key."""
-
-    def accept(*items):
-        zray.get([*map(actor.accept.remote, items)])
-        # An item that is still in a list is part of the state, and the upgrade need not wait.
-        wait_until(lambda: not run(actor, lambda self: getattr(self, "backlog", None)))
-
-    with printed() as output:
-        accept(0.2, 0.2, 0.2)
-        zray.upgrade(whole, cls)
-        assert run(actor, lambda self: self.done) == [0.2] * 3
-        run(actor, lambda _self: print("upgrade is over", file=sys.stderr))
-        wait_until(lambda: "upgrade is over" in output())
-        assert "lost" not in output()
-        accept(999)
-        zray.upgrade(whole, cls, drain_timeout=0.2)
-        wait_until(lambda: "lost" in output())
-    zray.kill(whole)
-
-
-KINDS = ["counted", "uncounted", "polling", "supervised", "spawning", "thread", "call", "pool"]
-KINDS += ["flushing", "iterating", "list_variable", "list_argument", "polling_thread"]
-
-
-@pytest.mark.parametrize(
-    ("cls", "kind", "isolation"),
-    [
-        *((Shipping, each, "process") for each in KINDS),
-        *((Shipping, "uncounted", "shared"), (Cancelling, "counted", "process")),
-    ],
-)
-def test_items_in_progress_finish_in_silence_or_end_with_a_warning(cls, kind, isolation):
-    actor = zray.remote(cls).options(isolation=isolation).remote(kind)
-    check_items_in_upgrades(actor, actor, cls)
-
-
-class Journaled(Shipping):
-    def __init__(self, kind):
-        self.kind, self.done, self.ticks = kind, [], {"count": 0}
-
-    def __zray_start__(self):
-        self.orders = asyncio.Queue()
-        super().__zray_start__()
-
-    async def batching(self):
-        if asyncio.current_task() is self.tasks[0]:
-            while True:
-                batch = [await self.orders.get()]
-                while len(batch) < 3:
-                    batch.append(await self.orders.get())
-                self.done += batch
-
-
-@pytest.mark.parametrize("kind", ["counted", "uncounted", "batching", "call"])
-@pytest.mark.parametrize("is_keyed", [False, True])
-def test_the_same_holds_with_a_journal_and_for_keys(is_keyed, kind):
-    if is_keyed:
-        actor = (whole := zray.KeyedActors(Journaled, name=kind, shards=1))[kind]
-    else:
-        actor = whole = zray.remote(Journaled).options(recovery="state").remote(kind)
-    check_items_in_upgrades(actor, whole, Journaled)
-
-
-def test_an_eviction_waits_for_a_consumer_and_saves_its_work(tmp_path):
-    class Mailer:
-        def __init__(self, key):
-            self.key, self.sent = key, []
+def test_an_upgrade_waits_for_the_jobs_of_an_executor():
+    class Pooled:
+        def __init__(self):
+            self.done = []
 
         def __zray_start__(self):
-            if self.key == "busy":
-                self.letters = asyncio.Queue()
-                self.task = asyncio.create_task(self.work())
+            self.pool = ThreadPoolExecutor(1)
 
-        async def work(self):
-            try:
-                while True:
-                    letter = await self.letters.get()
-                    while not (tmp_path / "open").exists():
-                        await asyncio.sleep(0.01)
-                    self.sent.append(letter)
-            finally:
-                (tmp_path / "evicted").touch()
+        async def accept(self, seconds):
+            self.pool.submit(lambda done: time.sleep(seconds) or done.append(seconds), self.done)
 
-    def is_evicted():
-        zray.get([keys[each].__ray_ready__.remote() for each in range(2500)], timeout=60)
-        return (tmp_path / "evicted").exists()
-
-    keys = zray.KeyedActors(Mailer, name="mailers", shards=1)
-    run(keys["busy"], lambda self: self.letters.put_nowait("letter"))
-    assert not is_evicted()
-    (tmp_path / "open").touch()
-    wait_until(is_evicted, 60)
-    assert run(keys["busy"], lambda self: self.sent) == ["letter"]
-    zray.kill(keys)
+    actor = zray.remote(Pooled).remote()
+    zray.get([actor.accept.remote(0.2) for _ in range(3)])
+    zray.upgrade(actor, Pooled)
+    assert run(actor, lambda self: self.done) == [0.2] * 3

@@ -173,9 +173,11 @@ class TaskFeed(Feed):
             await self.socket.send(b"")
             self.note(await self.socket.recv())
 
-    async def __ray_shutdown__(self):
+    async def __zray_stop__(self):
         self.is_running = False
         await self.task
+
+    def __ray_shutdown__(self):
         self.socket.close()
 
 
@@ -190,9 +192,11 @@ class ThreadFeed(Feed):
             self.socket.send(b"")
             self.note(self.socket.recv())
 
-    def __ray_shutdown__(self):
+    def __zray_stop__(self):
         self.is_running = False
         self.thread.join()
+
+    def __ray_shutdown__(self):
         self.socket.close()
 
 
@@ -201,10 +205,14 @@ def started_in(place, base):
         Feed.__init__(self, endpoint)
         self.begin()
 
-    async def async_hook(self):
+    def hook(self):
+        self.is_running = True
         self.begin()
 
-    hooks = {"hook": base.begin, "async hook": async_hook}
+    async def async_hook(self):
+        hook(self)
+
+    hooks = {"hook": hook, "async hook": async_hook}
     members = {"__init__": init} if place == "init" else {"__zray_start__": hooks[place]}
     return type("Started", (base,), members)
 
@@ -266,7 +274,7 @@ def test_a_receive_loop_loses_nothing_in_a_failed_and_a_good_upgrade(
         get(feed.__ray_terminate__.remote())
 
 
-def test_a_task_and_a_socket_without_a_hook_end_in_a_shared_worker_that_lives_on(node, tmp_path):
+def test_a_task_and_a_socket_with_an_empty_hook_end_in_a_shared_worker_that_lives_on(node, tmp_path):
     class Ticker:
         version = 1
 
@@ -290,6 +298,9 @@ def test_a_task_and_a_socket_without_a_hook_end_in_a_shared_worker_that_lives_on
 
         def ring(self):
             self.rings += 1
+
+        def __zray_stop__(self):
+            pass
 
     shared = zray.remote(Ticker).options(isolation="shared")
     tickers = [shared.remote(tmp_path / str(number)) for number in range(6)]
@@ -335,12 +346,15 @@ class BusyFromInit(Busy):
             await asyncio.sleep(0.01)
         await self.work()
 
+    def __zray_stop__(self):
+        pass
+
 
 @pytest.mark.parametrize("isolation", ["process", "shared"])
 def test_an_upgrade_finds_a_task_that_is_running_at_that_moment(node, tmp_path, isolation):
     actor = zray.remote(Busy).options(isolation=isolation).remote(tmp_path / "ticks")
     get(actor.start.remote())
-    with pytest.raises(UpgradeError, match=r"asyncio task Busy.work.*nothing would start it again"):
+    with pytest.raises(UpgradeError, match=r"asyncio task Busy.work.*has no __zray_stop__"):
         zray.upgrade(actor, Busy, drain_timeout=0.1)
     zray.kill(actor)
 
@@ -374,7 +388,7 @@ def test_work_and_data_that_nothing_would_restore_fail_the_upgrade(node):
 
     actor = zray.remote(Manual).remote()
     get(actor.start.remote())
-    with pytest.raises(UpgradeError, match=r"asyncio task sleep.*nothing would start it again"):
+    with pytest.raises(UpgradeError, match=r"asyncio task sleep.*has no __zray_stop__"):
         zray.upgrade(actor, Manual, drain_timeout=0.1)
     get([actor.stop.remote(), actor.keep.remote(True)])
     with pytest.raises(UpgradeError, match=r"its state can't be saved.*attribute 'data'"):

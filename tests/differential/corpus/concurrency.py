@@ -62,6 +62,8 @@ class SlowSibling:
 
 @item(call.start(), call.finish(), traits=[SLOW], restarts_on=ConnectionError, mandatory=True)
 class Downloads:
+    __zray_transient__ = ("tasks", "online")
+
     def __init__(self, key):
         pass
 
@@ -176,6 +178,9 @@ class Shipping:
     def __zray_start__(self):
         self.consumers = [asyncio.create_task(self.consume()) for _ in range(2)]
 
+    async def __zray_stop__(self):
+        await self.orders.join()
+
     async def consume(self):
         while True:
             order = await self.orders.get()
@@ -200,6 +205,8 @@ class Shipping:
     traits=[BACKGROUND_WORK, RESIDENT],
 )
 class Notifier:
+    __zray_transient__ = ("pending",)
+
     def __init__(self, key):
         self.sent = set()
 
@@ -224,12 +231,17 @@ class Notifier:
 
 @item(*[call.add(3)] * 4, load=lambda scale: [call.add(3)] * 30 * scale)
 class SingleWriter:
+    __zray_transient__ = ("requests",)
+
     def __init__(self, key):
         self.total = key
 
     async def __zray_start__(self):
         self.requests = asyncio.Queue()
         self.writer = asyncio.create_task(self.write())
+
+    def __zray_stop__(self):
+        pass
 
     async def write(self):
         while True:  # Like many consumers, this one never calls task_done().
@@ -254,6 +266,9 @@ class ConsumerFromInit:
         while True:
             self.history.append(await self.inbox.get())
             self.inbox.task_done()
+
+    async def __zray_stop__(self):
+        await self.inbox.join()
 
     async def add(self, entry):
         self.inbox.put_nowait(entry)
@@ -341,7 +356,7 @@ class WriterThread:
         self.thread = threading.Thread(target=self.consume)
         self.thread.start()
 
-    def __ray_shutdown__(self):
+    def __zray_stop__(self):
         self.inbox.put(None)
         self.thread.join()
 

@@ -60,6 +60,8 @@ class RuleServer:
 
 @item(call.apply(), call.apply(), files={"plugins/triple.py": "def apply(x): return 3 * x"})
 class PluginHost:
+    __zray_transient__ = ("plugins",)
+
     def __init__(self, value):
         self.value = value
 

@@ -13,7 +13,7 @@ import pytest
 from zray import dag
 from zray.actors.keyed.items import _is_mutable
 from zray.actors.lifecycle.init_rerun import _Loader
-from zray.actors.methods import consumers, references, resources
+from zray.actors.methods import references, resources
 from zray.actors.recovery import step_objects, step_parts, step_values
 from zray.actors.recovery.checksums import ChecksummedValues, ReplayedValues, checksum_of
 from zray.client import code_holders
@@ -127,7 +127,6 @@ def test_the_searches_for_resources_find_a_member(kind):
     assert resources.is_resource(value)
     assert resources.members_of(value) == [thread]
     queue = resources.QUEUES[0]()
-    assert consumers._queues_in(holding(kind, queue)) == [queue]
     assert queue in references._globals_in(1, holding(kind, queue))
     assert not references._globals_in(0, holding(kind, queue))
     assert thread in code_holders._referents(value, kind)

@@ -35,6 +35,10 @@ def run_objects(cls, halves, raises, keys, deleted=None):
         instances[key] = run(cls, key)
         run_hook(instances[key], "__zray_start__")
 
+    def end(instance):
+        run_hook(instance, "__zray_stop__")
+        run_hook(instance, "__ray_shutdown__")
+
     def take_turns(calls):
         for call in calls:
             for key in keys:
@@ -47,10 +51,10 @@ def run_objects(cls, halves, raises, keys, deleted=None):
     with closing(asyncio.Runner()) as runner:
         take_turns(halves[0])
         if deleted in instances:
-            run_hook(instances.pop(deleted), "__ray_shutdown__")
+            end(instances.pop(deleted))
         take_turns(halves[1])
         for instance in instances.values():
-            run_hook(instance, "__ray_shutdown__")
+            end(instance)
     return list(outcomes.values())
 
 
