@@ -3,7 +3,6 @@
 If a generator raises, the values that it has already yielded stand, and the rest get the error.
 """
 
-import sys
 from typing import Any
 
 from zray.serialization.blob import PLAIN, EncodedSnapshot
@@ -23,8 +22,7 @@ def split_returns(value: Any, returns: int, label: str, *, yielded: list[Any]) -
         label: the task or method, for error messages.
         yielded: receives a generator's values as they come, so that they survive an exception.
 
-    Raises the generator's exception, or ValueError for the wrong number of values. If a generator
-    yields too many, the surplus is ignored with a warning.
+    Raises the generator's exception, or ValueError for the wrong number of values.
     """
     try:
         iterator = iterator_of(value)
@@ -36,7 +34,7 @@ def split_returns(value: Any, returns: int, label: str, *, yielded: list[Any]) -
     if is_generator(value):
         while len(yielded) <= returns and (each := advance(iterator)) is not END:
             yielded.append(snapshot_of(each))
-        _drop_surplus(yielded, returns, label)
+        _check_yielded(yielded, returns, label)
         return yielded
     values: list[Any] = []
     gather(iterator, values)
@@ -54,7 +52,7 @@ async def split_returns_async(
         yielded.append(snapshot_of(each))
         if len(yielded) > returns:
             break
-    _drop_surplus(yielded, returns, label)
+    _check_yielded(yielded, returns, label)
     return yielded
 
 
@@ -65,13 +63,13 @@ def snapshot_of(value: Any) -> Any:
     )
 
 
-def _drop_surplus(yielded: list[Any], returns: int, label: str) -> None:
-    """Warn if a generator continues after its last return value. It may be infinite."""
+def _check_yielded(yielded: list[Any], returns: int, label: str) -> None:
+    """Fail all results of a generator that continues after the last one. It may be infinite."""
     if len(yielded) > returns:
-        yielded.pop()
-        print(
-            f"{label} has num_returns={returns} and yields more: the extra values are dropped",
-            file=sys.stderr,
+        yielded.clear()
+        raise ValueError(
+            f"{label} has num_returns={returns} and yields more: raise num_returns, or leave it out"
+            " to stream all values"
         )
     _check_count(yielded, returns, label)
 

@@ -309,10 +309,11 @@ def _shard_options(cls: Any, given: dict[str, Any]) -> dict[str, Any]:
             _check_serial(declared)
         options |= {name: declared.pop(name) for name in _CLASS_OPTIONS if name in declared}
         if declared:
-            _log.warning(
-                "zray: KeyedActors does not apply %s of @zray.remote on %s, because its keys share"
-                " the processes of the shards. Pass the options of the shards to KeyedActors",
-                *(", ".join(declared), cls.__name__),
+            raise errors.OptionError(
+                f"KeyedActors can't apply {', '.join(declared)} of @zray.remote on {cls.__name__},"
+                " because its keys share the processes of the shards. Pass the options of the"
+                f" shards to KeyedActors, or pass {cls.__name__}.__wrapped__ to do without them",
+                option=next(iter(declared)),
             )
     if options.get("isolation") == "shared":
         _log.warning('zray: isolation="shared" has no effect: each shard has a process of its own')

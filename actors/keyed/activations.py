@@ -229,6 +229,7 @@ class Activations:
             activation.threads = (*owned_by(value, {*after} - {*before}, is_shared=False),)
         if not self._may_refuse:
             return transient
+        transient.may_refuse = True
         if not has_stop_hook(value) and (names := some_of(map(describe, self.work_of(key)))):
             raise errors.UserError(
                 f"{self._store.label(key.packed)} has started its {names} in {START_HOOK}, so it"

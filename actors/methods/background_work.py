@@ -129,12 +129,14 @@ def owned_by(value: Any, candidates: Iterable[Work], *, is_shared: bool) -> list
 def work_of(value: Any, loops: Iterable[asyncio.AbstractEventLoop], is_shared: bool) -> list[Work]:
     """Return the threads of an instance, and the tasks of its loops other than the calling one.
 
-    In a dedicated worker all tasks count, because any may have data of the actor.
+    In a dedicated worker all tasks and the jobs of all thread pools count, because any may have
+    data of the actor.
     """
     tasks = {task for loop in loops for task in asyncio.all_tasks(loop)}
     if asyncio._get_running_loop() is not None:
         tasks.discard(asyncio.current_task())  # type: ignore[arg-type]
-    threads = owned_by(value, live_work(()), is_shared=is_shared)
+    threads = {*owned_by(value, live_work(()), is_shared=is_shared)}
+    threads.update(() if is_shared else filter(_runs_pool_job, live_work(())))
     return [*(owned_by(value, tasks, is_shared=True) if is_shared else tasks), *threads]
 
 
@@ -225,6 +227,11 @@ def variables_of(work: Work, cls: type) -> Iterator[Any]:
 
 def is_in_pool(work: Work) -> bool:
     return "concurrent" in map(package_of, frames_of(work))
+
+
+def _runs_pool_job(thread: Work) -> bool:
+    """Return whether a thread is in a pool, and has a frame beyond that of its idle loop."""
+    return [*map(package_of, frames_of(thread))].count("concurrent") > 1
 
 
 def is_running(work: Work) -> bool:

@@ -320,7 +320,8 @@ class Instance:
 
     def _on_started(self, numbers: range) -> None:
         is_first, self.start_numbers, self.has_started = not self.has_started, numbers, True
-        if self.transient.undeclared and is_first and self._may_refuse_class():
+        self.transient.may_refuse = may_refuse = self._may_refuse_class()
+        if self.transient.undeclared and is_first and may_refuse:
             codec = self.version.codec if self.version else StateCodec(type(self.value))
             try:
                 codec.refuse_undeclared(self.value, self.transient)

@@ -288,6 +288,7 @@ class Quiescence:
     def _save(self, substitutes: dict[str, Any]) -> SavedState:
         transient, own = Transient(), self._instance.transient
         transient.substitutes, transient.replaced = substitutes | own.substitutes, own.replaced
+        transient.may_refuse = own.may_refuse
         return save_state(self._instance, transient)
 
     def _save_while_running(self, *, is_restarted: bool) -> tuple[SavedState, dict[str, Any]]:

@@ -264,6 +264,8 @@ def test_a_child_that_the_stored_start_hook_resumes_gets_the_new_code(shop):
                 return version
 
         class Parent(base):
+            __zray_transient__ = ("child",)
+
             def __zray_start__(self):
                 own = {**options, "name": "child", "get_if_exists": True, "recovery": "state"}
                 self.child = zray.remote(Child).options(**own).remote()

@@ -65,6 +65,8 @@ def test_only_a_change_of_a_large_state_is_written(node, tmp_path, cls, is_key):
 
 
 class Small:
+    __zray_transient__ = ("calls",)
+
     def __init__(self, _key):
         self.text, self.total = "", 0
 

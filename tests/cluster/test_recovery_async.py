@@ -36,6 +36,8 @@ class Ledger:
 
 
 class Account:
+    __zray_transient__ = ("beaten",)
+
     async def __init__(self, folder, ledger):
         await asyncio.sleep(0)
         self.folder, self.ledger, self.steps = folder, ledger, []

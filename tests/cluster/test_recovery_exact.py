@@ -139,6 +139,8 @@ def test_a_call_that_raises_only_in_a_replay_is_an_error(node, tmp_path):
 
 
 class Connected:
+    __zray_transient__ = ("pid",)
+
     def __init__(self):
         self.total, self.lock = 0, None
 

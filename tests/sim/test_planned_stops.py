@@ -307,6 +307,8 @@ def test_a_stop_admits_the_timer_that_a_running_call_needs(cluster, kind, attemp
 
 
 class Ticker:
+    __zray_transient__ = ("timer",)
+
     def __init__(self, key):
         self.key = key
 

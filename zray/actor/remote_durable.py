@@ -206,7 +206,7 @@ def find_elsewhere(name: str, spec: DurableSpec) -> tuple[DurableSpec, bytes] | 
     """Return an actor's spec and node if another machine has its state in a directory `name`.
 
     Raises:
-        DurabilityError: the state is on an absent machine, or several machines have one.
+        DurabilityError: the state may be on an absent or silent machine, or several have one.
     """
     runtime, nodes = global_state.runtime(), _nodes_by_preference()
     machines = {node: (row["NodeName"], row["NodeManagerAddress"]) for node, row in nodes.items()}
@@ -228,8 +228,10 @@ def find_elsewhere(name: str, spec: DurableSpec) -> tuple[DurableSpec, bytes] | 
     here = _site(spec.directory, spec.token)
     site = choose_actor_site(name, [*surveys.values()], own=here, recorded=recorded, silent=silent)
     if site is None:
-        for each in silent:
-            _log.warning("zray: actor %r starts empty, without an answer of %s", spec.name, each)
+        if silent:
+            reason = f"{', '.join(silent)} may have its state, and has not answered"
+            text = f"actor {spec.name!r} can't start empty: {reason}. Try again, or stop that node"
+            raise errors.DurabilityError(text, reason=reason)
         return None
     record_site(name, spec, site, is_resumed=True, is_doubtful=site.path not in own_paths)
     node = next(node for node in surveys if site in surveys[node].sites)

@@ -10,16 +10,16 @@ import builtins
 import copyreg
 import dis
 import itertools
-import logging
 import os
 import sys
 import typing
 import weakref
 from collections.abc import Callable, Mapping
-from functools import cache, cached_property
+from functools import cached_property
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
 from typing import Any
 
+from zray.errors import SerializationError
 from zray.host import interpreter
 
 from . import builtin_sentinels
@@ -46,29 +46,20 @@ def reduce_singleton(value: Any) -> Any:
 
 
 def check_globals(function: FunctionType, code: CodeType | None = None) -> None:
-    """Warn if a by-value function takes a copy of os.environ along.
-
-    The copy stays, because a program of release 0.4 may read its driver's variables from it.
-    """
+    """Refuse a by-value function with os.environ as a global, which may mean either process's."""
     code = code or function.__code__
     for name in code.co_names:
         if function.__globals__.get(name) is os.environ and any(
             each.opname == "LOAD_GLOBAL" and each.argval == name for each in dis.Bytecode(code)
         ):
-            _warn_of_environ(name)
+            raise SerializationError(
+                f"{function.__qualname__} reads os.environ through the global {name!r}, so a worker"
+                " would get a copy of this process's variables in place of its own. Write"
+                f" os.environ in the function, or `{name} = dict(os.environ)` for the copy"
+            )
     for nested in code.co_consts:
         if type(nested) is CodeType:
             check_globals(function, nested)
-
-
-@cache
-def _warn_of_environ(name: str) -> None:
-    logging.getLogger("zray").warning(
-        "zray: workers get the global %r as a copy of this process's environment, which lacks"
-        " their own variables, such as those of a runtime_env. Write os.environ in the function"
-        " to use theirs, or make the copy explicit with dict(os.environ)",
-        name,
-    )
 
 
 def reduce_url(value: Any) -> Any:

@@ -202,7 +202,6 @@ class StateCodec:
     def __init__(self, cls: type, table: bindings.Bindings | None = None) -> None:
         self.cls, self.table = cls, table or bindings.Bindings(cls)
         self.names = stored_names.StoredNames(self.table, is_migrating=hasattr(cls, "__setstate__"))
-        self._has_warned = False
         self._needed_reducers = False
         """Whether the last state did. That decides which pickler runs first, but not the bytes."""
 
@@ -295,7 +294,7 @@ class StateCodec:
         if memo is not None:
             memo.update(pickler.memo.copy())
         if table.has_hooks and instance is not None:
-            self._warn_of_hooks()
+            self._refuse_hooks()
         description, regions = table.finish()
         head = pickle.dumps(description, 5)
         tag = _TAG_3 if table.has_devices else _TAG
@@ -303,14 +302,12 @@ class StateCodec:
         kinds = pickler.kinds - {_NewInstance}
         return EncodedState(parts, sum(map(len, parts)), (*refs,), table.has_graph, kinds)
 
-    def _warn_of_hooks(self) -> None:
-        may_register = hasattr(self.cls, START_HOOK) or hasattr(self.cls, "__setstate__")
-        if not (self._has_warned or may_register):
-            self._has_warned = True
-            print(
-                f"zray: the saved state of {self.cls.__name__} lacks the hooks of its tensors, so a"
-                " restart loses them. Call register_hook() in __zray_start__",
-                file=sys.stderr,
+    def _refuse_hooks(self) -> None:
+        """Raise for the hooks of tensors, unless the class may register them again."""
+        if not (hasattr(self.cls, START_HOOK) or hasattr(self.cls, "__setstate__")):
+            raise SerializationError(
+                f"a saved state lacks the hooks of its tensors, so a restart of {self.cls.__name__}"
+                f" would lose them. Call register_hook() in {START_HOOK}"
             )
 
     def dumps(

@@ -5,7 +5,7 @@
 - An attribute that has existed before stays in the state, unless it holds a *resource*: a value
   that cannot be saved, or that belongs to one process. The state then has its earlier value.
 
-Only a resource in place of None is the expected pattern. Any other is reported, because it may
+Only a resource in place of None is the expected pattern. Any other is refused, because it may
 contain data. A container whose data has been saved never becomes a resource.
 """
 
@@ -81,6 +81,8 @@ class Transient:
         self.replaced: dict[str, _Replaced] = {}
         self.undeclared: list[str] = []
         """The attributes that the hook has created, and that the class does not list."""
+        self.may_refuse = False
+        """False for stored code, which no edit can repair, so it only gets a warning."""
 
     def update(self, value: Any, can_save: Callable[[Any], bool], *, has_failed: bool) -> None:
         """Find the resources before a state is encoded, and again if that has failed."""
@@ -92,31 +94,42 @@ class Transient:
                 self.substitutes.pop(name, None)
 
     def on_saved(self, value: Any) -> None:
+        """Raise SerializationError if the state lacks a value that may contain data."""
         for name, each in self.replaced.items():
             each.on_saved(getattr(value, name, None))
-            if each.is_resource and not each.is_silent:
-                _warn(type(value).__name__, name)
+        self._check_replaced(value)
+
+    def _check_replaced(self, value: Any) -> None:
+        if names := [
+            n for n, each in self.replaced.items() if each.is_resource and not each.is_silent
+        ]:
+            text = (
+                f"the state of {type(value).__name__} would have {', '.join(names)} from before"
+                f" {START_HOOK}, because the new value wraps that one or can't be pickled. Keep"
+                f" data in another attribute, and {_line_for(value, names)}"
+            )
+            if self.may_refuse:
+                raise SerializationError(text)
+            _warn(text)
 
     def refuse_undeclared(self, value: Any, can_save: Callable[[Any], bool]) -> None:
-        """Raise SerializationError if the hook has created an attribute that may be data."""
+        """Raise SerializationError if the state would lack data that the hook has set."""
         names = [each for each in self.undeclared if can_save(getattr(value, each))]
         if names and (names := [*filter(saved_names(value).__contains__, names)]):
             raise SerializationError(
                 f"{type(value).__name__}.{START_HOOK} has created {', '.join(names)}, which zray"
                 " would not save. If that is data, set it in __init__, and for stored instances in"
-                " __setstate__. Otherwise put this line into the class:"
-                f" {DECLARATION} = {[*declared_transient(value), *names]}"
+                f" __setstate__. Otherwise {_line_for(value, names)}"
             )
 
 
+def _line_for(value: Any, names: list[str]) -> str:
+    return f"put this line into the class: {DECLARATION} = {[*declared_transient(value), *names]}"
+
+
 @cache
-def _warn(cls: str, name: str) -> None:
-    _log.warning(
-        "zray: %s.%s is saved with its value from before __zray_start__, because its new value"
-        " wraps that one or can't be pickled. Keep data in another attribute, or confirm this with"
-        " `%s = [%r]` in the class",
-        *(cls, name, DECLARATION, name),
-    )
+def _warn(text: str) -> None:
+    _log.warning("zray: %s", text)
 
 
 def _identity(value: Any) -> tuple[int, type]:

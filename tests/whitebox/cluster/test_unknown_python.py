@@ -72,66 +72,6 @@ def test_values_and_code_arrive_as_on_a_known_version(place):
     assert run(place, program) == ""
 
 
-@pytest.mark.parametrize(
-    "create",
-    [
-        "target = actor = zray.remote(Shop).remote()",
-        "target = actor = zray.remote(recovery='state')(Shop).remote()",
-        "target = zray.KeyedActors(Shop, name='shops', shards=1); actor = target[1]",
-    ],
-    ids=["async", "state", "key"],
-)
-def test_an_upgrade_waits_for_every_task_and_then_warns(place, create):
-    program = f"""
-        class Shop:
-            def __init__(self, key=None):
-                self.done = []
-            def __zray_start__(self):
-                self.orders = asyncio.Queue()
-                self.task = asyncio.create_task(self.work())
-            async def work(self):
-                while True:
-                    order = await self.orders.get()
-                    await asyncio.sleep(1.5)
-                    self.done.append(order)
-            async def accept(self, order):
-                self.orders.put_nowait(order)
-            async def finished(self):
-                return self.done
-
-        class NewShop(Shop):
-            pass
-
-        {create}
-        get(actor.accept.remote("tea"))
-        zray.upgrade(target, NewShop, drain_timeout=4)
-        assert get(actor.finished.remote()) == ["tea"]
-    """
-    assert "asyncio task Shop.work is cancelled" in run(place, program)
-
-
-def test_an_upgrade_warns_of_a_thread_and_is_silent_without_background_work(place):
-    program = """
-        class Idle:
-            async def ping(self):
-                pass
-
-        class Reader:
-            def __zray_start__(self):
-                self.items = queue.Queue()
-                threading.Thread(target=self.items.get, name="reader", daemon=True).start()
-
-        class Started(Idle):
-            def __zray_start__(self):
-                self.lock = asyncio.Lock()
-
-        for cls, slots in ((Idle, 9), (Started, 9), (Reader, 2)):
-            zray.upgrade(zray.remote(max_concurrency=slots)(cls).remote(), cls, drain_timeout=1)
-    """
-    (warning,) = run(place, program).splitlines()
-    assert "thread 'reader' is still running" in warning
-
-
 def test_only_a_wait_that_zray_has_recorded_itself_is_a_deadlock(place):
     program = """
         def me():

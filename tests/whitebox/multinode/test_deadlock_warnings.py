@@ -125,6 +125,8 @@ class Plain:
 
 
 class Async(Plain):
+    __zray_transient__ = ("event", "items", "futures")
+
     def __zray_start__(self):
         self.event, self.items = asyncio.Event(), asyncio.Queue()
         self.futures = {1: asyncio.Future()}

@@ -183,10 +183,12 @@ def test_a_view_of_a_bytearray_opens_as_release_0_5_has_stored_it():
 
 
 @pytest.mark.slow
-def test_a_warning_says_that_the_hooks_of_a_tensor_are_not_saved(capsys):
+def test_the_hooks_of_a_tensor_are_refused_unless_the_class_may_register_them_again():
     torch = pytest.importorskip("torch")
-    for value, is_warned in ((Takes(), False), (Refers(), True)):
+    registers, loses = Takes(), Refers()
+    for value in (registers, loses):
         value.model = torch.nn.Linear(1, 1)
         value.model.weight.register_hook(abs)
-        encode(value)
-        assert ("__zray_start__" in capsys.readouterr().err) == is_warned
+    encode(registers)
+    with pytest.raises(SerializationError, match=r"register_hook\(\) in __zray_start__"):
+        encode(loses)

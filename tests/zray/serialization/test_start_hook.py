@@ -1,5 +1,6 @@
 """Tests which of the attributes that __zray_start__ sets are saved."""
 
+import asyncio
 import http.client
 import threading
 
@@ -26,7 +27,7 @@ class Proxy(Box):
         return getattr(self.content, name)
 
 
-def started(earlier, assign, **members):
+def started(earlier, assign, *, is_stored=False, **members):
     """Return an instance whose hook has set `x`, and a function that returns the saved `x`."""
     start_hook._warn.cache_clear()
     members["__zray_start__"] = lambda self: setattr(self, "x", assign(self))
@@ -34,6 +35,8 @@ def started(earlier, assign, **members):
     if earlier is not UNSET:
         value.x = earlier
     codec, transient = StateCodec(type(value)), run_start_hook(value)
+    transient.may_refuse = not is_stored
+    codec.refuse_undeclared(value, transient)
 
     def saved():
         return getattr(codec.decode(b"".join(codec.encode(value, transient).parts)), "x", UNSET)
@@ -53,24 +56,13 @@ def test_a_saved_attribute_stays_saved(earlier, members, caplog):
     assert not caplog.text
 
 
-@pytest.mark.parametrize(
-    ("members", "later", "warns"),
-    [
-        ({"x": 0}, 30, True),
-        ({"x": ()}, [1], True),
-        ({"x": False}, True, False),
-        ({"x": None}, 30, False),
-        ({"x": 0, "__zray_transient__": ["x"]}, 30, False),
-    ],
-)
-def test_the_lost_change_of_a_class_default_is_reported(members, later, warns, caplog):
-    start_hook._warn_of_default.cache_clear()
-    value, saved = started(UNSET, lambda self: self.x, **members)
-    saved()
-    assert not caplog.text
-    value.x = later
-    assert saved() == members["x"]
-    assert ("Service.x is not saved" in caplog.text) == warns
+@pytest.mark.parametrize("members", [{}, {"x": 0}, {"__slots__": ("x",)}])
+@pytest.mark.parametrize("created", [None, 0, set(), Box([1]), asyncio.Queue()])
+def test_a_created_attribute_that_could_be_saved_must_be_declared(members, created):
+    with pytest.raises(SerializationError, match=r"__zray_transient__ = \['x'\]"):
+        started(UNSET, lambda _self: created, **members)
+    _value, saved = started(UNSET, lambda _self: created, __zray_transient__=["x"], **members)
+    assert saved() == members.get("x", UNSET)
 
 
 def test_an_object_that_refers_to_its_actor_is_saved():
@@ -93,22 +85,27 @@ def test_a_connection_is_left_out_without_a_warning(earlier, connect, caplog):
     assert not caplog.text
 
 
-def test_a_pool_is_left_out_while_it_has_connections(caplog):
-    value, saved = started({}, lambda _self: {})
+def test_the_pool_of_stored_code_is_left_out_while_it_has_connections(caplog):
+    value, saved = started({}, lambda _self: {}, is_stored=True)
     assert saved() == {}
     value.x["a"] = threading.Lock()
     assert saved() == {}
-    assert "Service.x is saved with its value from before" in caplog.text
+    assert "Service would have x from before" in caplog.text
     value.x["a"] = 1
     assert saved() == {"a": 1}
 
 
-@pytest.mark.parametrize("declared", [[], ["x"]])
-def test_a_wrapper_is_saved_as_its_content_with_a_warning_unless_declared(declared, caplog):
-    value, saved = started(Box(1), lambda self: Wrapper(self.x), __zray_transient__=declared)
+@pytest.mark.parametrize("wrap", [Wrapper, lambda _box: [threading.Lock(), "data"]])
+def test_a_value_that_would_replace_saved_data_must_be_declared(wrap):
+    _value, saved = started(Box(1), lambda self: wrap(self.x))
+    with pytest.raises(SerializationError, match=r"__zray_transient__ = \['x'\]"):
+        saved()
+
+
+def test_a_declared_wrapper_is_saved_as_its_content():
+    value, saved = started(Box(1), lambda self: Wrapper(self.x), __zray_transient__=["x"])
     value.x.content.content = 2
     assert (type(saved()), saved().content) == (Box, 2)
-    assert bool(caplog.text) != bool(declared)
 
 
 def test_declared_data_is_left_out():
