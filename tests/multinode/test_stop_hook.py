@@ -9,6 +9,7 @@ import psutil
 import pytest
 
 import zray
+from tests import last_release
 from tests.cluster.test_stop_hook import ROWS, SINGLES, Export, Joining, Stopping, get, pairs
 from tests.waiting import wait_until
 
@@ -122,3 +123,54 @@ def test_a_clean_exit_reports_the_tasks_that_it_ends(own_nodes, capfd, tmp_path,
     assert "stops with its asyncio task Export.run" in capfd.readouterr().err
     with zray.init("local", num_cpus=1):
         assert get(durable(Export, kind, tmp_path).read.remote()) == "cancelled"
+
+
+STORED = """
+import asyncio, sys, zray
+
+class Mailer:
+    def __init__(self, _key=None):
+        self.sent = []
+
+    def __zray_start__(self):
+        self.letters = asyncio.Queue()
+        self.task = asyncio.create_task(self.work())
+
+    async def work(self):
+        while True:
+            self.sent.append(await self.letters.get())
+            self.letters.task_done()
+
+    async def send(self, letter):
+        self.letters.put_nowait(letter)
+        await self.letters.join()
+        return len(self.sent)
+
+zray.init(sys.argv[1], namespace="mail")
+if sys.argv[2] == "create":
+    options = {"lifetime": "detached", "durable": True}
+    zray.remote(recovery="state")(Mailer).options(name="one", **options).remote()
+    zray.KeyedActors(Mailer, name="keys", shards=1, **options)
+for actor in (zray.get_actor("one"), zray.get_actor("keys")["a"]):
+    print(zray.get(actor.send.remote("letter"), timeout=60))
+"""
+
+
+def test_classes_that_the_last_release_has_stored_need_no_declaration(place, tmp_path):
+    old, new = last_release.install(tmp_path / "old"), Path(sys.executable).parent
+    env = {name: value for name, value in place.env.items() if name != "PYTHONPATH"}
+    node = str(place.folder / "node")
+
+    def run(program, *arguments):
+        options = {"env": env, "cwd": place.folder, "timeout": 90, "text": True}
+        return subprocess.check_output([program, *arguments], **options).split()
+
+    for count, programs in enumerate((old, new, new), 1):
+        run(programs / "zray-node", "start", "--num-cpus", "1", "--dir", node)
+        try:
+            if count == 2:
+                run(programs / "zray-node", "cluster-version", "--raise", "--dir", node)
+            step = "create" if count == 1 else "use"
+            assert run(programs / "python", "-c", STORED, node, step) == [str(count)] * 2
+        finally:
+            run(programs / "zray-node", "stop", "--dir", node)

@@ -325,6 +325,7 @@ def _standard_library(world: World) -> list[tuple[Any, Any]]:
             **{name: getattr(kernel, name) for name in ("Thread", "Lock", "RLock", "Condition")},
             **{"Event": kernel.Event, "get_ident": kernel.get_ident},
             "current_thread": lambda: kernel.running.thread,
+            "enumerate": list,  # Simulated programs start no threads.
         },
         queue: {"SimpleQueue": kernel.SimpleQueue},
         select: {"poll": channels.Poll},

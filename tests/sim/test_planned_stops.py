@@ -1,5 +1,7 @@
 """Moves and stops wait for running calls, and the timers of start hooks outlive them."""
 
+import asyncio
+
 import pytest
 
 import zray
@@ -211,6 +213,42 @@ def test_a_balancing_move_is_postponed_and_then_happens_under_load(cluster):
         refs = [keys[step % 6].work.remote(step, 0.2) for step in range(200)]
         assert set(zray.get(refs)) == {old.id, new.id}
         assert sorted(cluster.notes[7:]) == [*range(200)]
+
+
+class Flusher:
+    """Has a task for each item."""
+
+    def __init__(self, _key=None):
+        self.done = []
+
+    async def accept(self, item):
+        asyncio.get_running_loop().create_task(self.flush(item))
+
+    async def flush(self, item):
+        await asyncio.sleep(60)
+        self.done.append(item)
+
+    async def read(self):
+        return here(), self.done
+
+
+@scenario
+def test_a_shard_with_a_task_and_no_stop_hook_is_not_balanced_until_the_task_ends(cluster):
+    head, old = cluster.start(), cluster.start(resources=SLOT)
+    with cluster.driver(head):
+        keys = keys_of(Flusher, 2)
+        zray.get([keys[each].accept.remote(each) for each in range(6)])
+        cluster.start(resources=SLOT)
+
+        def read():
+            return zray.get([keys[each].read.remote() for each in range(6)], timeout=5)
+
+        for _ in range(50):
+            assert read() == [(old.id, [])] * 6
+            cluster.sleep(1)
+        while len({node for node, _done in read()}) == 1:
+            cluster.sleep(1)
+        assert [done for _node, done in read()] == [[each] for each in range(6)]
 
 
 class Shop:

@@ -21,7 +21,7 @@ from zray.errors import SerializationError
 from zray.gateway.values import ResultEncoder
 from zray.journal import constructor_arguments
 from zray.protocol import version
-from zray.serialization import blob, start_hook
+from zray.serialization import blob
 from zray.serialization.containers import CONTAINERS, IMMUTABLE, MAPPINGS, SETS, values_in
 from zray.serialization.content_hash import ContentHasher
 from zray.serialization.inspect import culprits
@@ -163,7 +163,6 @@ def test_a_snapshot_notices_a_change_of_a_member(kind):
 @each_kind
 def test_a_container_is_data(kind):
     value = holding(kind, 1)
-    assert start_hook._summary(value) == 1
     assert worker_globals._is_plain(value)
     assert not worker_globals._is_plain(holding(kind, Part()))
     assert worker_globals._is_immutable(value) == (kind in IMMUTABLE)

@@ -78,7 +78,9 @@ def test_an_object_that_refers_to_its_actor_is_saved():
 )
 @pytest.mark.parametrize("earlier", [None, UNSET])
 def test_a_connection_is_left_out_without_a_warning(earlier, connect, caplog):
-    value, saved = started(earlier, lambda _self: connect())
+    value, saved = started(
+        earlier, lambda _self: connect() if earlier is None else threading.Lock()
+    )
     assert saved() is earlier
     value.x = connect()
     assert saved() is earlier
