@@ -176,7 +176,7 @@ class ActiveKey:
 
     def is_in(self, stop: Stop) -> bool:
         """Return whether its last turn for a stop is queued or running."""
-        calls = (*self.local, self.turn and self.turn.local)
+        calls = (*self.local, self.turn.local if self.turn else None)
         return any(each and each.stop is stop for each in calls)
 
 

@@ -3,7 +3,6 @@
 import dis
 from functools import lru_cache
 from graphlib import CycleError, TopologicalSorter
-from itertools import pairwise
 from types import CodeType
 from typing import Any
 
@@ -24,7 +23,7 @@ def has_while_loop(code: CodeType) -> bool:
         is_prefix = each.opname == "EXTENDED_ARG" and each.offset + 2 in for_loops
         if each.opname == "FOR_ITER" or is_prefix:
             for_loops.add(each.offset)
-    for each, following in pairwise([*instructions, None]):
+    for each, following in zip(instructions, [*instructions[1:], None], strict=True):
         is_last = each.opname.startswith(_NO_FALLTHROUGH) and "_IF_" not in each.opname
         successors = [] if is_last or following is None else [following.offset]
         if each.opcode in dis.hasjrel and each.opname != "END_ASYNC_FOR":

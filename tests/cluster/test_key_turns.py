@@ -392,3 +392,21 @@ def test_a_timer_whose_key_kills_the_shard_at_its_start_fires_after_an_upgrade(m
     assert [get(keys["log"].read.remote()) for _ in range(3)] == [[]] * 3
     zray.upgrade(keys, Account)
     wait_until(lambda: get(keys["log"].read.remote()) == ["fired"])
+
+
+def test_a_crash_between_the_end_of_a_call_and_its_commit_counts_against_that_call(node):
+    class Fatal:
+        def __init__(self, _key):
+            pass
+
+        async def ping(self):
+            return "pong"
+
+        async def die_afterwards(self):
+            asyncio.get_running_loop().call_soon(os._exit, 1)
+
+    keys = zray.KeyedActors(Fatal, name="fatal", shards=1)
+    get(keys["b"].ping.remote())
+    with pytest.raises(errors.CallRecoveryError, match="has killed 3"):
+        get(keys["a"].die_afterwards.remote())
+    assert get(keys["b"].ping.remote()) == "pong"

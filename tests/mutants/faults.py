@@ -26,6 +26,7 @@ from tests.mutants.retried_calls import RETRIED_CALLS
 from tests.mutants.sharing import SHARING
 from tests.mutants.simulated import SIMULATED
 from tests.mutants.steps import STEPS
+from tests.mutants.stops import STOPS
 from tests.mutants.stored_backlog import STORED_BACKLOG
 from tests.mutants.stored_items import STORED_ITEMS
 from tests.mutants.submission import SUBMISSION
@@ -304,6 +305,7 @@ FAULTS = (
     *PLAIN_PYTHON,
     *ADDRESSES,
     *STEPS,
+    *STOPS,
     *JOURNAL_SAFETY,
     *FINGERPRINTS,
     *FIRST_HOUR,

@@ -1,0 +1,52 @@
+"""Mutants of the stop of background work, and of the declarations of a start hook."""
+
+from tests.mutants.fault import Fault
+
+_ONE_NODE = "tests/cluster/test_stop_hook.py::"
+_PLANNED = "tests/multinode/test_stop_hook.py::test_a_planned_stop_loses_no_accepted_item[stop]"
+
+STOPS = (
+    Fault(
+        "stops: an upgrade cancels the tasks of a class without the hook",
+        "actors/methods/stop_hook.py",
+        "        if stop.may_refuse:\n",
+        "        if False:\n",
+        _ONE_NODE + "test_an_upgrade_without_the_hook_is_refused_and_the_work_goes_on",
+    ),
+    Fault(
+        "stops: a finished task is not committed",
+        "actors/keyed/turn_runner.py",
+        "            self._queue.add_own_turn(key, SAVE)\n",
+        "            pass\n",
+        _ONE_NODE + "test_a_key_commits_what_its_finished_task_has_changed",
+    ),
+    Fault(
+        "stops: a node stops before the background work",
+        "brokers/actor_manager/quiescence.py",
+        " and not any(each.has_work for each in self._replies.values())",
+        "",
+        _PLANNED,
+    ),
+    Fault(
+        "stops: a stopped actor takes a call without its work",
+        "actors/methods/dispatcher.py",
+        "                    instance.restart()\n",
+        "                    pass\n",
+        _PLANNED,
+    ),
+    Fault(
+        "stops: a restart accepts an undeclared attribute",
+        "actors/methods/instance.py",
+        "may_crash = error is not self.refusal",
+        "may_crash = True",
+        _ONE_NODE + "test_an_undeclared_attribute_that_could_be_saved_is_refused",
+    ),
+    Fault(
+        "stops: a crash before the commit counts against no call",
+        "actors/keyed/turn_runner.py",
+        "        if self._blame.in_thread or not turn.is_finished:\n",
+        "        if True:\n",
+        "tests/cluster/test_key_turns.py::"
+        "test_a_crash_between_the_end_of_a_call_and_its_commit_counts_against_that_call",
+    ),
+)
