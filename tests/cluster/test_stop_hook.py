@@ -312,8 +312,9 @@ LINE = r"__zray_transient__ = \['client', 'payments'\]"
 def test_an_undeclared_attribute_that_could_be_saved_is_refused(node, kind):
     policy = zray.RestartPolicy(on=(Exception,), max_restarts=2, backoff=0)
     _target, actor = create(Undeclared, kind, restart_policy=policy)
-    with pytest.raises(SerializationError, match=LINE):
-        get(actor.pay.remote())
+    for _ in range(3):
+        with pytest.raises(SerializationError, match=LINE):
+            get(actor.pay.remote())
 
 
 @pytest.mark.parametrize("kind", ["plain", "state", "replay"])
