@@ -233,7 +233,7 @@ def test_raw_messages_of_any_length_pass_from_a_push_to_a_pull_socket_with_backp
         for frames in ([b"oven 21.5"], [b"oven", b"21.5"], [b"\xff", b"", bytes(1 << 20)]):
             source.send_multipart(frames)
             assert sink.recv_multipart() == frames
-        expected = [("oven 21.5", []), ("oven", b"21.5"), (b"\xff", [b"", bytes(1 << 20)])]
+        expected = [(b"oven 21.5", []), (b"oven", b"21.5"), (b"\xff", [b"", bytes(1 << 20)])]
         wait_until(lambda: zray.get(model.messages.remote()) == expected, 30)
         zray.topic("t").unsubscribe(model.on_message)
     count = fill(source)
@@ -264,7 +264,7 @@ def test_a_pull_bridge_waits_for_a_slow_subscriber_and_hands_everything_over_at_
         source.close(-1)
         gate.touch()
         assert stop(child) == 0
-        expected = [str(number) for number in (*range(early), *range(late))]
+        expected = [b"%d" % number for number in (*range(early), *range(late))]
         wait_until(lambda: [key for key, _ in zray.get(model.messages.remote())] == expected, 30)
 
 

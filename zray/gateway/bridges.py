@@ -58,7 +58,7 @@ class BridgeSpec(NamedTuple):
     address: str
     binds: bool
     is_raw: bool
-    """The values are bytes, and their frames are not MessagePack."""
+    """The keys and values are bytes, and their frames are not MessagePack."""
     is_insecure: bool
     server_key: str
 
@@ -413,23 +413,21 @@ def _raw_frames(value: Any) -> Frames:
 def _decode(frames: list[bytes], *, is_raw: bool) -> tuple[str | bytes, Any]:
     """Return the key and the value of an outsider's message. Nothing here is unpickled."""
     key, *rest = frames
-    value: Any
     if is_raw:
-        value = rest[0] if len(rest) == 1 else rest
-    elif not 1 <= len(rest) <= 1 + GATEWAY_BUFFERS_MAX:
+        return key, rest[0] if len(rest) == 1 else rest
+    if not 1 <= len(rest) <= 1 + GATEWAY_BUFFERS_MAX:
         if rest:
             knobs.reached("GATEWAY_BUFFERS_MAX")
         raise errors.SerializationError(
             f"a message has a frame for its key and one for its value, and not {len(frames)}"
             " frames: for any number of frames, add ?raw to the endpoint"
         )
-    else:
-        try:
-            value = blob.decode(data_blob(rest[0], rest[1:]))
-        except errors.SerializationError:
-            raise errors.SerializationError(
-                "a value is not valid MessagePack: for plain bytes, add ?raw to the endpoint"
-            ) from None
+    try:
+        value = blob.decode(data_blob(rest[0], rest[1:]))
+    except errors.SerializationError:
+        raise errors.SerializationError(
+            "a value is not valid MessagePack: for plain bytes, add ?raw to the endpoint"
+        ) from None
     try:
         return key.decode(), value
     except UnicodeDecodeError:
