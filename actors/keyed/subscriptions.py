@@ -64,7 +64,7 @@ class SubscriptionRow(NamedTuple):
     format: int
     topic: StoredTopic
     prefix: bytes
-    backlog: int
+    backlog: float
     conflates: bool
     spec: list[Any]
     """ActorMethod._spec()."""

@@ -3,6 +3,10 @@
 Renewing a lease waits for the node. An embedding loop and a signal handler must not wait, so they
 queue a message that has no lease, and a short-lived thread renews it.
 
+A subscriber with a journal loses no message to a full backlog, unless its subscription allows that:
+publish() raises before any delivery. An embedding loop must go on, and a queued message has no
+caller any more, so those messages are dropped and counted.
+
 Each delivery keeps its result until it is settled, so that a message which has failed with its
 subscriber is counted. An alarm settles the deliveries of a process that publishes no more, and
 sends the values that conflation holds.
@@ -30,7 +34,7 @@ from zray.groups.fan_out import (
     small_size,
     unmetered,
 )
-from zray.protocol import knobs, outcome
+from zray.protocol import knobs, outcome, version
 from zray.protocol.end_reasons import UNREFERENCED
 from zray.protocol.limits import TOPIC_BACKLOG_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.refs import ObjectRef
@@ -60,6 +64,8 @@ _SETTLE_S = 0.25
 _STATE_WAIT_S = 0.25
 _OFFERED_MAX = knobs.waits(256, tiny=2)
 """The backlog at which offer() refuses a message."""
+_REFUSALS_SINCE = 8
+"""The cluster version from which a publisher's journal may record a refusal."""
 _METRIC = "topic_dropped", "Messages of topics that a publisher has dropped."
 
 dropped: Counter[TopicId] = Counter()
@@ -214,6 +220,13 @@ class Publisher(Library):
         conflated: list[Subscription] = []  # A replay leaves it empty.
         admit = partial(self._admit, topic, key, nbytes, may_renew, is_bounded, conflated)
         admitted = observe(runtime, "subscribers", admit, _rows_of, _subscriptions_of)
+        if isinstance(admitted, str):
+            raise errors.PendingCallsLimitError(
+                f"no subscriber of topic {topic.name!r} has got this message, because {admitted}."
+                " Call flush() and publish the message again, or let that subscriber lose messages"
+                f" with subscribe(..., backlog={TOPIC_BACKLOG_MAX})",
+                limit=TOPIC_BACKLOG_MAX,
+            )
         for subscription in admitted + conflated:
             is_pickled = not (subscription.route.data_only or runtime.actors.sends_data_only)
             args = (shared.for_call(),) if shared is not None and is_pickled else (key, value)
@@ -241,33 +254,35 @@ class Publisher(Library):
         may_renew: bool,
         is_bounded: bool,
         conflated: list[Subscription],
-    ) -> list[Subscription]:
-        """Return the subscriptions that match a message and have room for it.
+    ) -> list[Subscription] | str:
+        """Return the subscriptions that match a message and have room, or the reason to refuse it.
 
         Those with conflation go to `conflated` instead. What they get depends on timing, so a
-        journal cannot replay it.
+        journal cannot replay it. A refusal is a result, so that a replay raises it again.
         """
         if may_renew and time.monotonic() >= topic.valid_until:
             topic.renew(encoded_key(key))
         self.poller.poll()
-        admitted = []
+        # Only a publisher that may wait for its lease has a caller that can handle the error.
+        may_refuse = may_renew and (
+            self._runtime.hooks.recorder is None or version.in_use() >= _REFUSALS_SINCE
+        )
+        admitted, drops = [], []
         with self._lock:
             while topic.removed:  # Their values must not follow those of a new subscription.
                 self._send_held(topic, topic.removed.popleft(), ignores_window=True)
             for each in topic.matching(encoded_key(key)):
                 self._settle(topic, each)
-                backlog = min(len(each.backlog), len(each.route.pending))
-                is_heavy = backlog and each.backlog_bytes + nbytes > TOPIC_BACKLOG_BYTES_MAX
                 if each.conflation is not None:
                     conflated.append(each)
-                elif (is_heavy or backlog >= each.row.backlog) and is_bounded:
-                    if is_heavy:
-                        knobs.reached("TOPIC_BACKLOG_BYTES_MAX")
-                    else:
-                        knobs.reached("TOPIC_BACKLOG_MAX")
-                    self._drop(topic, f"{each} is {backlog} messages behind")
-                else:
+                elif not (is_bounded and (reason := _why_full(each, nbytes))):
                     admitted.append(each)
+                elif may_refuse and not each.row.may_lose:
+                    return reason
+                else:
+                    drops.append(reason)
+            for reason in drops:
+                self._drop(topic, reason)
         return admitted
 
     def _deliver(
@@ -629,6 +644,22 @@ def encoded_key(key: str | bytes) -> bytes:
     return key.encode(errors="surrogatepass") if isinstance(key, str) else key
 
 
+def _why_full(subscription: Subscription, nbytes: int) -> str:
+    """Return why a subscription has no room for a message of this size, or "" if it has room."""
+    backlog = min(len(subscription.backlog), len(subscription.route.pending))
+    if backlog and subscription.backlog_bytes + nbytes > TOPIC_BACKLOG_BYTES_MAX:
+        knobs.reached("TOPIC_BACKLOG_BYTES_MAX")
+    elif backlog >= subscription.row.backlog:
+        knobs.reached("TOPIC_BACKLOG_MAX")
+    else:
+        try:
+            subscription.route.check_limits(subscription.method._call_name)
+        except errors.PendingCallsLimitError as error:
+            return f"{subscription} refuses messages ({error})"
+        return ""
+    return f"{subscription} is {backlog} messages behind"
+
+
 def _for_bridge(
     runtime: CoreWorker, key: str | bytes, value: Any, shared: SharedArguments
 ) -> SharedArguments:
@@ -672,9 +703,9 @@ def _is_answered(deliveries: list[tuple[Subscription, int]]) -> bool:
     return not deliveries
 
 
-def _rows_of(subscriptions: list[Subscription]) -> list[Row]:
-    return [each.row for each in subscriptions]
+def _rows_of(admitted: list[Subscription] | str) -> list[Row] | str:
+    return admitted if isinstance(admitted, str) else [each.row for each in admitted]
 
 
-def _subscriptions_of(rows: list[Any]) -> list[Subscription]:
-    return [Subscription(b"", Row(*row)) for row in rows]
+def _subscriptions_of(rows: list[Any] | str) -> list[Subscription] | str:
+    return rows if isinstance(rows, str) else [Subscription(b"", Row(*row)) for row in rows]

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zray.actor.handle import ActorMethod, _restore_weak_method
 from zray.client.kv_table import Table
 from zray.protocol import messages
+from zray.protocol.limits import TOPIC_BACKLOG_MAX
 from zray.protocol.method_names import PINNED, STAMP, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import BRIDGES_NAMESPACE
@@ -50,13 +51,20 @@ class Row(NamedTuple):
     """The stored form of a subscription."""
 
     prefix: bytes
-    backlog: int
+    backlog: float
+    """The limit, from stored_backlog()."""
     method: Any
     """The arguments from which zray.actor rebuilds a weak method."""
     is_journaled: bool
     """An actor's handle to itself lacks this flag."""
     conflates: bool = False
     """The rows of release 0.3 lack this field."""
+
+    @property
+    def may_lose(self) -> bool:
+        """Whether a publisher drops a message at the limit. Otherwise publish() raises."""
+        is_declared = self.backlog != TOPIC_BACKLOG_MAX or isinstance(self.backlog, float)
+        return is_declared or self.conflates or not self.is_journaled
 
     @property
     def actor(self) -> bytes:
@@ -70,6 +78,17 @@ class Row(NamedTuple):
             method._route.is_journaled = True
             return _restore_weak_method(*self.method)  # A method reads the flag when it is built.
         return method
+
+
+def stored_backlog(backlog: int | None) -> float:
+    """Return the `backlog` field of a Row for the argument of subscribe().
+
+    The rows of all releases have the default as an int. An explicit value that equals the default
+    is therefore stored as a float, which earlier releases read as the same limit.
+    """
+    if backlog is None:
+        return TOPIC_BACKLOG_MAX
+    return float(backlog) if backlog == TOPIC_BACKLOG_MAX else backlog
 
 
 class Delivery(NamedTuple):
@@ -93,7 +112,7 @@ class Subscription:
             self.method._call_name = with_options(self.method._call_name, {PINNED: True})
         self.is_bridge = self.route.name is not None and self.route.name[0] == BRIDGES_NAMESPACE
         """Whether the subscriber is a gateway, which has none of the application's modules."""
-        self.conflation = Conflation(row.backlog) if row.conflates else None
+        self.conflation = Conflation(int(row.backlog)) if row.conflates else None
         self.backlog: deque[Delivery] = deque()
         self.backlog_bytes = 0
         self.checked_at = 0.0

@@ -13,7 +13,6 @@ from zray.client.method_signature import check_callback
 from zray.groups.fan_out import observe, session
 from zray.journal.journal_reader import SubscriptionChange
 from zray.options.timeout import seconds
-from zray.protocol.limits import TOPIC_BACKLOG_MAX
 from zray.protocol.method_names import REQUEST, options_of
 from zray.protocol.packing import packb
 from zray.protocol.sizes import check_option_size
@@ -24,7 +23,7 @@ from .kept_prefixes import warn_of_kept
 from .key_subscriptions import subscribe_key, unsubscribe_key
 from .publisher import Publisher, dropped, encoded_key
 from .stored_subscriptions import storing
-from .subscriptions import Row, digest
+from .subscriptions import Row, digest, stored_backlog
 
 _log = logging.getLogger("zray")
 _RETRY_S = 1.0
@@ -65,7 +64,7 @@ class Topic:
         method: Any,
         prefix: str | bytes = "",
         *,
-        backlog: int = TOPIC_BACKLOG_MAX,
+        backlog: int | None = None,
         conflate: bool = False,
     ) -> None:
         """Have ``method(key, value)`` called for every later message whose key has this prefix.
@@ -78,7 +77,8 @@ class Topic:
             method: a method of an actor handle, such as ``risk.on_tick``.
             prefix: the start of the wanted keys.
             backlog: the number of unanswered messages from one publisher at which that publisher
-                drops further ones for this subscriber. It also drops them at 64 MiB.
+                drops further ones for this subscriber. It also drops them at 64 MiB. With None the
+                number is 50,000, and publish() raises instead if the subscriber has a journal.
             conflate: whether a slow subscriber skips old values. A publisher then holds only the
                 newest value of each key, for up to `backlog` keys and 256 MiB.
 
@@ -95,7 +95,7 @@ class Topic:
             raise errors.OptionError(
                 "a message is not delayed: drop after and every", option="method"
             )
-        if type(backlog) is not int or backlog < 1:
+        if backlog is not None and (type(backlog) is not int or backlog < 1):
             raise errors.OptionError(f"backlog={backlog!r}: it must be 1 or more", option="backlog")
         if type(conflate) is not bool:
             raise errors.OptionTypeError(
@@ -111,7 +111,8 @@ class Topic:
         )
         encoded, runtime = _checked_key("prefix", prefix), global_state.runtime()
         publisher = Publisher.of(runtime)
-        row = Row(encoded, backlog, method._weak()._reduce()[1], is_journaled, conflate)
+        weak_method = method._weak()._reduce()[1]
+        row = Row(encoded, stored_backlog(backlog), weak_method, is_journaled, conflate)
         # As with a timer, __zray_start__ makes its subscription again, perhaps with new code.
         is_transient = is_own and execution is not None and execution.info.is_in_start_hook
 
@@ -199,10 +200,13 @@ class Topic:
     def publish(self, key: str | bytes, value: Any) -> None:
         """Send a message to the matching subscribers, without waiting for them.
 
-        Each subscriber gets this process's messages in order. If its backlog is full, the message
-        is dropped for that subscriber, counted in `dropped`, and reported in the log.
+        Each subscriber gets this process's messages in order. If a subscriber without a journal, or
+        one with `backlog=`, has a full backlog, the message is dropped for that subscriber, counted
+        in `dropped`, and reported in the log.
 
         Raises:
+            PendingCallsLimitError: any other subscriber has a full backlog. No subscriber has got
+                the message. A program that uses embed() drops the message instead.
             TypeError: the key is neither a str nor bytes.
             SerializationError: the value cannot be pickled.
         """
