@@ -1,4 +1,4 @@
-"""A run says once what it keeps from an earlier one, and an unchanged program says nothing.
+"""A run refuses or reports what differs from an earlier one. An unchanged program says nothing.
 
 stored_arguments.tar.xz has the directory that LEARNER has left with `single 0.1`, and LISTENER with
 `single JPY EUR -EUR` and the same for `keys`. It has the first formats of the summary of the
@@ -30,16 +30,19 @@ class Learner:
             open(path, "w").close()
             os._exit(1)
 
-kind, rate, *token = sys.argv[1:]
+kind, rate, *token = [each for each in sys.argv[1:] if each != "any"]
 options = {"recovery": "replay" if kind == "replay" else "state", "durable": "run"}
 if kind == "node":
     options |= {"durable": True, "lifetime": "detached", "namespace": "n"}
-cls = zray.remote(Learner).options(**options)
+cls = zray.remote(Learner).options(**options, name="learner", get_if_exists="any" in sys.argv)
 arguments = {"rate": float(rate), "token": "".join(token), "extra": Loud()}
-if kind == "group":
-    learner = zray.ActorGroup(cls, size=3, name="learner", kwargs=arguments)[2]
-else:
-    learner = cls.options(name="learner").remote(**arguments)
+try:
+    if kind == "group":
+        learner = zray.ActorGroup(cls, size=3, kwargs=arguments)[2]
+    else:
+        learner = cls.remote(**arguments)
+except zray.exceptions.OptionError as error:
+    sys.exit(print(error))
 zray.get(learner.crash_once.remote(f"crashed-{rate}"))
 print(zray.get([learner.read.remote() for _ in range(3)])[0])
 if kind == "node":
@@ -96,34 +99,64 @@ def run(place, program, *arguments, embedded=True):
     return out.splitlines(), [line for line in err.splitlines() if "zray: " in line]
 
 
-def about_arguments(warnings):
-    return [each for each in warnings if "arguments are ignored" in each]
-
-
 @pytest.mark.parametrize("kind", ["single", "replay", "group", "node"])
-def test_a_resume_warns_once_of_the_arguments_that_it_ignores(place, kind):
+def test_a_resume_refuses_other_arguments_and_keeps_the_state(place, kind):
     def learn(*arguments):
         out, warnings = run(place, LEARNER, kind, *arguments, embedded=kind != "node")
-        assert out[-1] == "0.1"
-        return any("unpickled" in line for line in out), about_arguments(warnings)
+        assert not [each for each in warnings if "argument" in each]
+        return out[-1]
 
     if kind == "node":
         place.start()
-    assert learn("0.1", "old-secret") == (True, [])
-    has_unpickled, (warning,) = learn("0.5", "new-secret")
-    assert "ignored: rate=0.5 (it was 0.1), token. " in warning
-    assert "secret" not in warning
-    assert has_unpickled == (kind == "group"), "only a group's coordinator loads the arguments"
-    assert len(learn("0.5", "old-secret")[1]) == 1, "the summary must stay that of the creation"
-    assert learn("0.1", "old-secret")[1] == []
+    assert learn("0.125", "old-secret") == "0.125"
+    error = learn("0.575", "new-secret")
+    assert "creation: rate, token. Add get_if_exists=True" in error
+    assert not [each for each in ("secret", "125", "575") if each in error]
+    assert learn("0.575", "new-secret", "any") == "0.125"
+    assert "creation: rate. " in learn("0.575", "old-secret"), "the first summary must stay"
+    assert learn("0.125", "old-secret") == "0.125"
 
 
 @pytest.mark.mandatory
 def test_the_stored_fixture_has_its_arguments(place):
     place.unpack(Path(__file__).with_name("stored_arguments.tar.xz"))
-    out, warnings = run(place, LEARNER, "single", "0.5")
-    assert out[-1] == "0.1"
-    assert "ignored: rate=0.5 (it was 0.1). " in about_arguments(warnings)[0]
+    assert "creation: rate. " in run(place, LEARNER, "single", "0.5")[0][-1]
+    assert run(place, LEARNER, "single", "0.1")[0][-1] == "0.1"
+
+
+WIRED = """
+import sys, zray
+from zray.util.queue import Queue
+
+@zray.remote(num_cpus=0)
+class Service:
+    def __init__(self, *parts):
+        self.calls = 0
+
+    def count(self):
+        self.calls += 1
+        return self.calls
+
+def create(*parts):
+    return Service.options(name="service", recovery="state", durable="run").remote(*parts)
+
+helper = Service.remote()
+parts = helper, helper.count, zray.put(1), Queue(), zray.ActorGroup(Service, 1), Service
+try:
+    service = create(zray.topic(sys.argv[1]), *parts)
+except zray.exceptions.OptionError:
+    sys.exit(print("refused"))
+count = zray.get(service.count.remote())
+try:
+    create()
+except zray.exceptions.NameTakenError:
+    print(count)
+"""
+
+
+def test_the_handles_and_topics_of_each_run_are_the_same_arguments(place):
+    outputs = [run(place, WIRED, name)[0] for name in ("ticks", "ticks", "orders")]
+    assert outputs == [["1"], ["2"], ["refused"]]
 
 
 def listen(place, kind, *prefixes, embedded=True):

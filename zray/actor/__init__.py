@@ -3,6 +3,7 @@
 handle.py           ActorHandle and ActorMethod
 special_methods.py  remote calls of special methods such as __len__
 durable.py          creates durable actors
+stored_arguments.py reads the summary of the arguments of a durable actor's creation
 lookup.py           lets get_actor() wait for a durable actor that will come back
 remote_durable.py   finds the durable directories of other machines
 delegation.py       tasks that act on behalf of a remote driver
@@ -142,8 +143,8 @@ class ActorClass(CalledWithOptions):
 
     __class_getitem__: Any = classmethod(GenericAlias)
     _first_lifecycle = Lifecycle()
-    _has_init_summary = True
-    """Whether a resume warns of other arguments. One member does that for a whole group."""
+    _init_summary: bytes | None = None
+    """Replaces the summary of a durable actor's arguments. A group's creator makes its own."""
 
     def __init__(self, cls: type, options: ActorOptions, facts: ClassInfo | None = None) -> None:
         self._cls = cls
@@ -245,6 +246,7 @@ class ActorClass(CalledWithOptions):
         Raises:
             TypeError: the arguments do not match the signature of __init__.
             NameTakenError: a live actor has this name, and get_if_exists is not set.
+            OptionError: a stored state has other arguments, and get_if_exists is not set.
             SerializationError: the class or an argument cannot be pickled.
             UnschedulableError: no node can ever provide the requested resources.
         """
@@ -341,8 +343,10 @@ class ActorClass(CalledWithOptions):
             from zray.actor import durable  # Few programs need it.
 
             create = partial(durable.create, runtime, self._options)
-            if self._has_init_summary and SHARD_CODE not in spec.methods:
-                spec = durable.with_init_summary(spec, self._cls, args, kwargs)
+            summary, must_match = self._init_summary, not self._options.get_if_exists
+            if summary is None and SHARD_CODE not in spec.methods:
+                summary = durable.init_summary(self._cls, args, kwargs, must_match=must_match)
+            spec = replace(spec, init_summary=summary or b"")
         ref, route = create(class_id, spec, args, kwargs, refs, self._first_lifecycle)
         return ActorHandle(runtime, ref, self.__name__, spec.methods, route)
 

@@ -1,15 +1,14 @@
 """Creates durable actors. Their workers' side is in actors/recovery/durability.py."""
 
 import contextlib
-import logging
 import os
-from functools import lru_cache
+from collections.abc import Generator
 from typing import Any
 
 from msgspec.structs import replace
 
 from zray import errors
-from zray.actor import lookup, remote_durable
+from zray.actor import lookup, named_handle, remote_durable, stored_arguments
 from zray.client.core_worker import CoreWorker
 from zray.host.node_directory import UNPACKED_FILES
 from zray.journal import constructor_arguments, durable_directory
@@ -17,7 +16,7 @@ from zray.journal.durable_placement import ClusterDirectory
 from zray.journal.journal import DamagedJournalError, read_journal
 from zray.journal.journal_reader import SUBSCRIPTIONS, JournalContents, SubscriptionChange
 from zray.options.table import ActorOptions
-from zray.protocol import knobs, messages
+from zray.protocol import messages
 from zray.protocol.specs import ActorSpec, DurableSpec, location_of
 from zray.refs import ObjectRef
 from zray.serialization.annotations import signature_of
@@ -36,6 +35,10 @@ def create(
             spec = replace(spec, where=["DEFAULT", node, True, {}])
     else:
         durable = DurableSpec("", spec.namespace, spec.name or "", "")
+    if spec.init_summary and not options.get_if_exists:
+        with unless_running(options):
+            stored = stored_arguments.read(runtime, durable)
+            constructor_arguments.check(f"actor {spec.name!r}", stored, spec.init_summary)
     if spec.recovery == "replay":
         spec = replace(spec, env_vars={"PYTHONHASHSEED": durable.hash_seed, **spec.env_vars})
     spec = replace(spec, durable=durable)
@@ -50,15 +53,35 @@ def create(
     return ref, route
 
 
-def with_init_summary(
-    spec: ActorSpec, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> ActorSpec:
-    """Add the summary by which a resume notices that it ignores new arguments."""
+@contextlib.contextmanager
+def unless_running(options: ActorOptions) -> Generator[None]:
+    """Suppress the block's refusal of a resume if the name is in use, which is another error."""
     try:
-        summary = constructor_arguments.summarize(signature_of(cls), args, kwargs)
+        yield
+    except errors.OptionError:
+        if named_handle(options.name or "", options.namespace) is None:
+            raise
+
+
+def init_summary(
+    cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], *, must_match: bool
+) -> bytes:
+    """Return the summary by which a resume notices other arguments, or b"" if there is none."""
+    try:
+        signature = signature_of(cls)
+        return constructor_arguments.summarize(signature, args, kwargs, must_match=must_match)
     except TypeError, ValueError:  # The class has no signature, or a decorator hides it.
-        return spec
-    return replace(spec, init_summary=summary)
+        return b""
+
+
+def find_member(
+    runtime: CoreWorker, options: ActorOptions, namespace: str, name: str
+) -> DurableSpec | None:
+    """Return the spec under which a group's coordinator would resume a member, if it has state."""
+    spec = DurableSpec("", namespace, name, "")
+    if isinstance(options.durable, str):
+        spec, _node = _locate(runtime, options, options.durable, namespace, name, in_worker=True)
+    return find_state(runtime, spec)
 
 
 def _stored_subscriptions(spec: DurableSpec) -> list[SubscriptionChange]:
@@ -72,9 +95,22 @@ def _stored_subscriptions(spec: DurableSpec) -> list[SubscriptionChange]:
 
 
 def _locate(
-    runtime: CoreWorker, options: ActorOptions, directory: str, namespace: str, name: str
+    runtime: CoreWorker,
+    options: ActorOptions,
+    directory: str,
+    namespace: str,
+    name: str,
+    *,
+    in_worker: bool = False,
 ) -> tuple[DurableSpec, bytes]:
-    """Return the spec of an actor, and a node that has its directory."""
+    """Return the spec of an actor, and a node that has its directory.
+
+    Args:
+        in_worker: a worker creates the actor, even if this process is a driver.
+
+    Raises:
+        DurabilityError: the directory cannot be used, or would not outlast this job.
+    """
     connection = runtime.connection
     if isinstance(directory, ClusterDirectory):
         spec = DurableSpec(location_of(str(directory)), namespace, name, directory.token)
@@ -84,7 +120,7 @@ def _locate(
     stored = durable_directory.find_state(spec)
     if connection.welcome["in_cluster"]:
         # A user chooses the machine of a driver, but the scheduler chooses that of a task.
-        may_have_moved = stored is None and connection.role != "driver"
+        may_have_moved = stored is None and (in_worker or connection.role != "driver")
         if may_have_moved and (found := remote_durable.find_elsewhere(directory, spec)):
             return found
         if stored is None and (found := remote_durable.find_for_submitter(spec)):
@@ -97,17 +133,13 @@ def _locate(
         remote_durable.record_site(directory, spec, site, is_resumed=stored is not None)
     copies = os.path.join(os.path.realpath(connection.directory), UNPACKED_FILES, "")
     if os.path.realpath(site.path).startswith(copies):
-        _warn_of_temporary(directory)
+        reason = "it is in a temporary copy of the working directory"
+        raise errors.DurabilityError(
+            f"durable={directory!r} cannot be used: {reason}, so a retry or a later job would start"
+            " without its state. Give an absolute path, or use durable=True",
+            reason=reason,
+        )
     return stored or spec, node
-
-
-@lru_cache(maxsize=knobs.memoized(64))
-def _warn_of_temporary(directory: str) -> None:
-    logging.getLogger("zray").warning(
-        "zray: durable=%r is in a temporary copy of the working directory, so a retry or a later"
-        " job will not resume this state. Give an absolute path, or use durable=True",
-        directory,
-    )
 
 
 def check_same_place(
@@ -154,6 +186,7 @@ def delete_state(runtime: CoreWorker, spec: DurableSpec) -> None:
         durable_directory.delete_state(spec)
     else:
         runtime.rpc.request(messages.DeleteDurableState(spec.namespace, spec.name))
+        stored_arguments.forget(runtime, spec)
     if spec.directory and in_cluster:
         remote_durable.forget_users(spec)
 

@@ -202,6 +202,18 @@ def find_state(spec: DurableSpec) -> DurableSpec | None:
     return next(filter(None, found.values()), None)
 
 
+def call_at[T](spec: DurableSpec, function: Callable[..., T], *args: Any) -> T | None:
+    """Return function(spec, *args) of a machine that has the directory, or None without one."""
+    if durable_directory.is_visible(spec):
+        return function(spec, *args)
+    nodes = _nodes_by_preference()
+    seen, _silent = _ask(nodes, durable_directory.is_visible, spec)
+    node = next(filter(seen.get, seen), None)
+    # A node of release 0.6 lacks the function, and so counts as silent.
+    results, _silent = _ask({node: nodes[node]} if node else {}, function, spec, *args)
+    return next(iter(results.values()), None)
+
+
 def find_elsewhere(name: str, spec: DurableSpec) -> tuple[DurableSpec, bytes] | None:
     """Return an actor's spec and node if another machine has its state in a directory `name`.
 

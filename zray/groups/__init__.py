@@ -10,6 +10,7 @@ Files:
     group.py        ActorGroup and its methods: the public API
     views.py        a process's cache of views, and the choice of members from a view
     coordinator.py  the actor that creates, replaces and retires the members
+    stored_size.py  the stored size of a durable group, and the checks of a resume
     fan_out.py      sends one call to several actors, also for topics
     reviver.py      the actor that brings a group with durable=True back after a full stop
 """

@@ -75,6 +75,12 @@ class GroupSpec(NamedTuple):
     name: str
     namespace: str
     upgrade: GroupUpgrade | None = None
+    init_summary: bytes | None = None
+    """The summary of the arguments, which member 0 stores. Their unpickled copies may differ."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Release 0.6 lacks the last field.
+        return GroupSpec, self[:-1] if self.init_summary is None else tuple(self)
 
 
 class View(NamedTuple):
@@ -161,8 +167,7 @@ class Coordinator:
             if execution.info.incarnation:
                 await asyncio.to_thread(self._warn_of_lost_members)
             await self._grow(self._size)
-            if not execution.info.incarnation:
-                await asyncio.to_thread(self._warn_of_unused_state)
+            await asyncio.to_thread(self._record_size, self._size)
         self._retire(range(self._size, self._size_max))
 
     def __ray_shutdown__(self) -> None:
@@ -178,6 +183,7 @@ class Coordinator:
         if len(self._positions) < self._size:
             async with self._resizing:
                 await self._grow(self._size)
+                await asyncio.to_thread(self._record_size, self._size)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_NOTICE_WAIT_S):
                 while dead and any(self._is_due(each, dead) for each in self._positions):
@@ -194,7 +200,13 @@ class Coordinator:
     async def resize(self, size: int) -> None:
         """Add or remove members at the end. If a creation fails, the size stays the same."""
         async with self._resizing:
-            await self._grow(size)
+            # The record comes first, because callers may see the new members at once.
+            await asyncio.to_thread(self._record_size, size)
+            try:
+                await self._grow(size)
+            except errors.ZrayError:
+                await asyncio.to_thread(self._record_size, self._size)
+                raise
             self._size_max = max(self._size_max, size)
             self._size, removed = size, self._positions[size:]
             del self._positions[size:]
@@ -278,27 +290,19 @@ class Coordinator:
                 self._spec.name,
             )
 
-    def _warn_of_unused_state(self) -> None:
-        """Warn if the group was larger once, because a directory does not store its size."""
-        last = self._positions[-1].member._route.durable
-        if last is None or not last.directory:
-            return
-        from zray.actor.remote_durable import find_state  # Few groups need it.
+    def _record_size(self, size: int) -> None:
+        """Store the size of a durable group with its state, so that a resume can check it."""
+        if self._positions and (first := self._positions[0].member._route.durable) is not None:
+            from . import stored_size  # Few groups need it.
 
-        name, _namespace = self._name_of(self._size)
-        if find_state(last._replace(name=name)):
-            _log.warning(
-                "zray: group %r resumes with size=%d, so it does not use the state of %r in %s."
-                " Unless a shrink has removed that member, pass the group's last size",
-                *(self._spec.name, self._size, name, last.directory),
-            )
+            stored_size.write(self._runtime, first, size)
 
     def _create(self, index: int) -> ActorHandle:
         name, namespace = self._name_of(index)
         named = self._spec.member_class.options(name=name, namespace=namespace, get_if_exists=True)
         if self._spec.upgrade is not None:
             named = _UpgradedClass(named, self._spec.upgrade)
-        named._has_init_summary = index == 0
+        named._init_summary = b"" if index else self._spec.init_summary
         return named.remote(*self._spec.args, **self._spec.kwargs)
 
     async def _grow(self, size: int) -> None:

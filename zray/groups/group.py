@@ -60,7 +60,8 @@ class ActorGroup:
             others to each member.
 
     Raises:
-        OptionError: an argument is invalid.
+        OptionError: an argument is invalid, or the stored state of a durable group has another
+            size. Unless get_if_exists is set, that state must also have the same arguments.
         TypeError: the arguments do not match the signature of __init__.
         NameTakenError: a live actor or group has this name, and get_if_exists is not set.
     """
@@ -226,6 +227,8 @@ def _delete_ended_members(
     from zray.actor import durable
     from zray.topics import stored_subscriptions
 
+    from . import stored_size
+
     runtime, stored = membership.runtime, list[DurableSpec]()
     skipped = {spec.name for each in deleted if (spec := each._route.durable)}
     for index in itertools.count():
@@ -236,6 +239,7 @@ def _delete_ended_members(
     for each in reversed(stored):  # An interruption must leave no gap among the others.
         durable.delete_state(runtime, each)
         stored_subscriptions.forget(runtime, each.identity, membership.methods)
+    stored_size.forget(runtime, sibling._replace(name=f"{membership.name}/0"))
 
 
 @with_special_methods
@@ -362,6 +366,10 @@ def _start(
     if type(options.durable) is str and runtime.is_remote_driver:
         cls = cls._in_cluster_directory()
     spec = GroupSpec(_member_class(cls), args, kwargs, size, name, namespace)
+    if options.durable:
+        from .stored_size import prepare  # Few groups need it.
+
+        spec = prepare(runtime, spec, options)
     # The coordinator dies with its creator's node anyway, so no other node should be able to take
     # it down. In a captured placement group it inherits that group instead, for its members.
     local = NodeAffinitySchedulingStrategy(runtime.connection.node.hex(), soft=True)

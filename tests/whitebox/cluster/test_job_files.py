@@ -29,17 +29,16 @@ import sys, zray
 class Count:
     def read(self): return 0
 
-for name, directory in enumerate(["data", "data", sys.argv[1]]):
-    options = zray.remote(Count).options(name=str(name), recovery="state", durable=directory)
-    zray.get(options.remote().read.remote())
+options = zray.remote(Count).options(name="count", recovery="state", durable=sys.argv[1])
+zray.get(options.remote().read.remote())
 """
 
 
-def test_a_job_warns_once_of_a_durable_directory_among_its_temporary_files(place: Place) -> None:
+def test_a_job_refuses_a_durable_directory_among_its_temporary_files(place: Place) -> None:
     place.start()
     folder = place.program(DURABLE, "main.py", "job").parent
-    job = place.run("run", "--detach", "--working-dir", str(folder), "main.py", f"{folder}/data")
-    assert place.run("wait", job.stdout.strip()).returncode == 0
+    for directory in f"{folder}/data", "data":
+        job = place.run("run", "--detach", "--working-dir", str(folder), "main.py", directory)
+        assert (place.run("wait", job.stdout.strip()).returncode == 0) == (directory != "data")
     log = place.run("logs", "--job", job.stdout.strip()).stdout
-    assert "durable='data' is in a temporary copy" in log
-    assert log.count("temporary copy") == 1
+    assert "DurabilityError: durable='data' cannot be used: it is in a temporary copy" in log

@@ -1,6 +1,9 @@
 """Tests which arguments of a resumed actor count as different."""
 
+import threading
+from dataclasses import dataclass
 from inspect import signature
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -9,6 +12,22 @@ from zray.journal.constructor_arguments import differences, summarize
 
 CYCLE = []
 CYCLE.append(CYCLE)
+
+
+@dataclass
+class Config:
+    rate: float
+
+
+class Settings:
+    """Has no ==, and a __getstate__ that modifies its instance."""
+
+    def __init__(self, rate):
+        self.rate, self.lock = rate, threading.Lock()
+
+    def __getstate__(self):
+        del self.lock
+        return {**vars(self)}
 
 
 def summary(function, *args, **kwargs):
@@ -26,43 +45,53 @@ def one(value):
         ({"a": 1, "b": [2.0, None]}, {"b": [2.0, None], "a": 1}),
         ({"a", "b", "c"}, {"c", "b", "a"}),
         (10**5000, 10**5000),
-        (np.zeros(2), np.ones(2)),
+        (np.zeros((2, 2)), np.zeros((2, 2)).T),
         (np.float64(0.5), 0.5),
-        (1, object()),
-        (object(), 1),
-        (CYCLE, [CYCLE]),
-        ([0] * 20_000, [1] * 20_000),
+        (object(), object()),
+        (CYCLE, CYCLE),
+        (Settings(0.1), Settings(0.1)),
+        (np.random.default_rng(1), np.random.default_rng(1)),
     ],
     ids=range(10),
 )
-def test_equal_values_and_those_that_are_not_plain_do_not_differ(old, new):
+def test_values_with_equal_content_do_not_differ(old, new):
     assert differences(one(old), one(new)) == []
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "text"),
+    ("old", "new", "label"),
     [
-        (0.1, 0.5, "x=0.5 (it was 0.1)"),
-        (None, True, "x=True (it was None)"),
+        (0.1, 0.5, "x"),
+        (None, True, "x"),
         ("a", "b", "x"),
-        ("a", 1, "x=1"),
-        (1, "1", "x (it was 1)"),
+        (1, "1", "x"),
+        (1, object(), "x"),
         (10**5000, 10**5000 + 1, "x"),
         ({"layers": [64, 64]}, {"layers": [64, 32]}, "x['layers']"),
-        ({"a": object(), "b": 1}, {"a": object(), "b": 2}, "x['b']=2 (it was 1)"),
+        ({"a": object(), "b": 1}, {"a": object(), "b": 2}, "x['b']"),
         ({"a": 1, "b": 2}, {"a": 1}, "x"),
         ({1: 2}, {1: 3}, "x"),
-        (np.float64(0.5), np.int64(2), "x=2 (it was 0.5)"),
+        (np.zeros(2), np.ones(2), "x"),
+        ([0] * 20_000, [1] * 20_000, "x"),
+        (Config(0.1), Config(0.001), "x"),
+        (Settings(0.1), Settings(0.001), "x"),
+        (Path("a"), Path("b"), "x"),
+        (np.random.default_rng(1), np.random.default_rng(2), "x"),
     ],
-    ids=range(11),
+    ids=range(16),
 )
-def test_other_plain_values_differ(old, new, text):
-    assert differences(one(old), one(new)) == [text]
+def test_other_values_differ(old, new, label):
+    assert differences(one(old), one(new)) == [label]
+
+
+def test_the_summary_leaves_an_argument_as_it_was():
+    one(settings := Settings(0.1))
+    assert settings.lock.acquire()
 
 
 def test_arguments_are_compared_by_their_parameters():
     old = summary(lambda rate, size=2: None, 0.1)
     assert differences(old, summary(lambda size, rate: None, rate=0.1, size=2)) == []
     assert differences(old, summary(lambda lr, size=2, added=3: None, 0.1)) == []
-    assert differences(old, summary(lambda rate, size=4: None, 0.1)) == ["size=4 (it was 2)"]
-    assert differences(old, summary(lambda rate, added: None, 0.1, 3)) == ["added=3"]
+    assert differences(old, summary(lambda rate, size=4: None, 0.1)) == ["size"]
+    assert differences(old, summary(lambda rate, added: None, 0.1, 3)) == ["added"]
