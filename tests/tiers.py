@@ -147,10 +147,7 @@ INTROSPECTION = {
     "zray/util/joblib_batch.py": [
         "cluster/test_util_joblib.py::test_calls_reach_a_multiprocessing_"
     ],
-    "zray/util/worker_globals.py": [
-        "cluster/test_lasting_globals.py::test_a_function_that_is_def",
-        "cluster/test_lasting_globals.py::test_a_shared_global_keeps",
-    ],
+    "zray/util/global_digests.py": ["cluster/test_lasting_globals.py::test_a_change_of_the_driver"],
 }
 """The tests of each module that reads bytecode, frames or private state.
 

@@ -81,28 +81,20 @@ for new_pool in STANDARD, OURS, OURS:
             for size in (1, 2)
         ])
 """
-EDITED = """
-SETTINGS, LOG, STOP = {"scale": 1}, [], object()
+KINDS = pytest.mark.parametrize("kind", ["Pool", "Executor"])
+REFUSED = """
+def refused(pool, function, item=1):
+    try:
+        list(pool.map(function, [item]))
+    except zray.exceptions.UserError as error:
+        return str(error).split("'")[1]
 
-@functools.cache
-def scaled(item):
-    return item * SETTINGS["scale"]
-
-def work(item):
-    LOG.append(item)
-    return item is STOP or (scaled(item), len(LOG))
-
-zray.init(num_cpus=1)
-with OURS(1) as pool:
-    assert [*pool.map(work, [2, 2], chunksize=1)] == [(2, 1), (2, 2)]
-    LOG.append("driver")
-    assert [*pool.map(work, [2, 2], chunksize=1)] == [(2, 2), (2, 3)]
-    SETTINGS["scale"] = 10
-    assert [*pool.map(work, [2, STOP, 2], chunksize=1)] == [(20, 2), True, (20, 4)]
+def run(function, item=1):
+    return next(iter(pool.map(function, [item])))
 """
 
 
-@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+@KINDS
 def test_a_worker_has_the_state_that_it_has_in_the_standard_library(place, kind):
     out, err = place.launch(START + STATEFUL, kind, env=LOCAL).communicate(timeout=90)
     assert not err
@@ -110,13 +102,242 @@ def test_a_worker_has_the_state_that_it_has_in_the_standard_library(place, kind)
     assert first == second == standard
 
 
-@pytest.mark.parametrize("kind", ["Pool", "Executor"])
-def test_a_worker_gets_the_changes_of_the_driver_and_warns_of_a_conflict(place, kind):
-    driver = place.launch(START + EDITED, kind, env=LOCAL)
-    _out, err = driver.communicate(timeout=90)
-    assert driver.returncode == 0, err
-    (warning,) = err.splitlines()
-    assert "both changed the global 'LOG'" in warning
+INITIALIZED = """
+import pickle
+
+CONFIG = {"scale": 1}
+
+class Model:
+    calls = 0
+
+    def __init__(self, config):
+        self.config = config
+
+    def predict(self, item):
+        Model.calls += 1
+        return item * self.config["scale"] + OFFSET, self.calls
+
+    @staticmethod
+    def offset(_item):
+        return OFFSET
+
+MODEL = Model(CONFIG)
+
+def configure(scale):
+    global OFFSET
+    CONFIG["scale"], OFFSET = scale, 5
+
+def predict(item):
+    return MODEL.predict(item)
+
+def apply(function, item):
+    return function(item)
+
+def same(item):
+    return pickle.loads(pickle.dumps(item)).config, item
+
+def is_part(item, _other):
+    return item is _other
+
+for new_pool in STANDARD, OURS:
+    if new_pool is OURS:
+        zray.init(num_cpus=1)
+    with new_pool(1, configure, (10,), int(sys.argv[2]) or None) as pool:
+        config, returned = pool.apply(same, (MODEL,))
+        assert type(returned) is Model and Model.calls == 0
+        print(
+            config,
+            pool.map(predict, range(3), 1),
+            pool.map(Model({"scale": 2}).predict, range(2), 1),
+            pool.starmap(apply, [(predict, 1), (Model.offset, 1)], 1),
+            pool.apply(apply, kwds={"function": predict, "item": 2}),
+            [*pool.imap(functools.partial(apply, predict), range(2))],
+            pool.apply(functools.partial(is_part, MODEL), (MODEL,)),
+        )
+"""
+
+
+@pytest.mark.parametrize("tasks_per_child", ["0", "2"])
+def test_all_code_sees_the_changes_of_the_initializer(place, tasks_per_child):
+    standard, ours = place.drive(
+        START + INITIALIZED, "Pool", tasks_per_child, env=LOCAL
+    ).splitlines()
+    assert ours == standard
+
+
+CHANGES = """
+CELL = '''
+RATE, SETTINGS, TABLE, ORDER = 1, {"scale": 1}, np.zeros(100_000), {"a": 1, "b": 2}
+
+@dataclasses.dataclass
+class Job:
+    note: str = dataclasses.field(compare=False)
+    limit = 1
+
+    def cost(self):
+        return self.limit * TAX
+
+JOB, TAX = Job("first"), 1
+
+def helper(item, factor=1):
+    return item * factor
+
+def work(item):
+    return helper(item) * RATE * SETTINGS["scale"], TABLE[0], JOB.note, JOB.cost(), [*ORDER]
+'''
+zray.init(num_cpus=1)
+for change in [
+    "RATE = 2",
+    "SETTINGS['scale'] = 2",
+    "TABLE[-1] = 1",
+    "ORDER = {'b': 2, 'a': 1}",
+    "JOB.note = 'second'",
+    "Job.limit = 2",
+    "TAX = 2",
+    "def helper(item, factor=2): return item * factor",
+    "def work(item): return 0",
+    "RATE, SETTINGS, UNUSED = 1, {'scale': 1}, 2",
+    "\\n\\ndef helper(item, factor=1): return item * factor",
+]:
+    exec(CELL)
+    with OURS(1) as pool:
+        before = run(work)
+        exec(change)
+        print(name := refused(pool, work), end=" ")
+        assert name or run(work) == before
+        assert run(abs, -1) == 1
+    with OURS(1) as pool:
+        assert run(work) == work(1)
+"""
+
+
+@KINDS
+def test_a_change_of_the_driver_raises_until_it_has_a_new_pool(place, kind):
+    names = place.drive(START + REFUSED + CHANGES, kind, env=LOCAL)
+    assert names == "RATE SETTINGS TABLE ORDER JOB JOB TAX helper work None None "
+
+
+LATER = """
+CONFIG, ROWS = {"scale": 1}, [1]
+
+class Model:
+    def __init__(self, config):
+        self.config = config
+
+    def predict(self):
+        return self.config["scale"] * RATE
+
+def scale(_item):
+    return CONFIG["scale"]
+
+def predict(_item):
+    return MODEL.config["scale"]
+
+def count(_item):
+    return len(ROWS)
+
+def late(_item):
+    return LATE
+
+def locked(_item):
+    return SHARED, LOCK
+
+def shared(_item):
+    return SHARED
+
+zray.init(num_cpus=1)
+RATE = 1
+with OURS(1) as pool:
+    assert run(scale) == 1
+    CONFIG["scale"] = 2
+    MODEL = Model(CONFIG)
+    assert refused(pool, predict) == "CONFIG", "the memo has the old dict"
+    assert run(count) == 1, "this function shares nothing with the changed global"
+    CONFIG["scale"] = 1
+    assert run(predict) == 1
+
+    assert run(Model.predict, MODEL) == run(lambda item: item * RATE) == 1
+    RATE = 2
+    assert refused(pool, lambda item: item * RATE) == "RATE"
+    assert refused(pool, operator.methodcaller("predict"), Model({"scale": 1})) == "RATE"
+    assert run(functools.partial(lambda rate, item: item * rate, RATE)) == 2
+    RATE = 1
+
+    try:
+        run(late)
+    except NameError:
+        LATE = 3
+    assert run(late) == 3
+
+    SHARED, LOCK = [[4]], threading.Lock()
+    try:
+        run(locked)
+    except zray.exceptions.SerializationError as error:
+        assert "LOCK" in str(error), error
+        print(run(shared), run(scale))
+
+    class Model(Model):
+        pass
+    assert refused(pool, type, Model({})) == "Model"
+"""
+
+
+@KINDS
+def test_a_later_function_gets_no_outdated_object_and_a_refusal_breaks_nothing(place, kind):
+    program = START + "import operator" + REFUSED + LATER
+    assert place.drive(program, kind, env=LOCAL) == "[[4]] 1\n"
+
+
+REFS = """
+SEEN = []
+
+class Counter:
+    total = 0
+
+    def add(self, amount=1):
+        Counter.total += amount
+        SEEN.append(amount)
+        return self.total, len(SEEN)
+
+def add(counter, *, amount=1, refs=()):
+    return Counter.add(zray.get(refs[0]) if refs else counter, amount)
+
+zray.init(num_cpus=1)
+ref, task = zray.put(Counter()), zray.remote(add)
+with OURS(1) as first, OURS(1) as second:
+    for pool in first, second, first:
+        print(
+            pool.submit(add, ref, amount=zray.put(2)).result(),
+            pool.submit(add, None, refs=[ref]).result(),
+        )
+        zray.get(task.remote(Counter(), amount=100))
+"""
+
+
+def test_refs_and_other_tasks_leave_an_executor_its_own_classes(place):
+    out = place.drive(START + REFS, "Executor", env=LOCAL)
+    assert out.splitlines() == ["(2, 1) (3, 2)", "(2, 1) (3, 2)", "(5, 3) (6, 4)"]
+
+
+NESTED = """
+rng = np.random.default_rng(1)
+
+def draw(_item):
+    return rng.random()
+
+@zray.remote(num_cpus=0)
+def outer():
+    with OURS(1) as pool:
+        return [*pool.map(draw, range(3), chunksize=1)]
+
+zray.init(num_cpus=1)
+assert zray.get(outer.remote()) == [*rng.random(3)]
+"""
+
+
+@KINDS
+def test_a_pool_in_a_task_keeps_its_globals(place, kind):
+    place.drive(START + NESTED, kind, env=LOCAL)
 
 
 TWO_FUNCTIONS = """
@@ -136,162 +357,9 @@ with OURS(1) as pool:
 """
 
 
-@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+@KINDS
 def test_a_generator_continues_after_another_function_has_run(place, kind):
     assert place.drive(START + TWO_FUNCTIONS, kind, env=LOCAL) == "100\n"
-
-
-CELL = """
-MEMO = {}
-
-def times(item):
-    return item * FACTOR
-
-def score(item):
-    return MEMO.setdefault(item, item * FACTOR)
-
-def with_helper(item):
-    return MEMO.setdefault(item, times(item))
-
-def with_default(item, factor=FACTOR):
-    return MEMO.setdefault(item, item * factor)
-
-@functools.cache
-def cached(item):
-    return MEMO.setdefault(item, item * FACTOR)
-
-def logged(function):
-    return lambda item: function(item)
-
-@logged
-def decorated(item):
-    return MEMO.setdefault(item, item * FACTOR)
-
-def new_closure(offset):
-    def closure(item):
-        return MEMO.setdefault(item, item * FACTOR + offset)
-    return closure
-
-class Scorer:
-    def __init__(self):
-        super().__init__()
-
-    def __call__(self, item):
-        return MEMO.setdefault(item, item * FACTOR)
-
-class Scaled:
-    factor = FACTOR
-
-    def score(self, item):
-        return MEMO.setdefault(item, item * self.factor)
-
-def apply(function, item):
-    return function(item)
-
-functions = [
-    score, with_helper, with_default, cached, decorated, new_closure(0), Scorer(), Scaled().score,
-    functools.partial(score), functools.partial(apply, score), lambda item: score(item),
-    lambda item: MEMO.setdefault(item, item * FACTOR),
-    functools.partial(lambda zero, item: MEMO.setdefault(item, item * FACTOR + zero), 0),
-]
-"""
-EDITS = f"""
-def draw(_item, rng=np.random.default_rng()):
-    return rng.random()
-
-zray.init(num_cpus=1)
-for index in range(13):
-    with OURS(1) as pool:
-        numbers = set()
-        for factor in "232":
-            exec({CELL!r}.replace("FACTOR", factor))
-            print(*pool.map(functions[index], [1, 2], chunksize=1 + index % 2), end=" ")
-            numbers.update(pool.map(draw, [0]))
-        print(len(numbers))
-"""
-
-
-@pytest.mark.parametrize("kind", ["Pool", "Executor"])
-def test_an_edited_function_gets_the_globals_of_the_driver(place, kind):
-    out, err = place.launch(START + EDITS, kind, env=LOCAL).communicate(timeout=90)
-    assert out.splitlines() == ["2 4 3 6 2 4 3"] * 13, err
-    assert "has edited 'score', so a worker drops its changes to 'MEMO'" in err
-
-
-UNEDITED = """
-CELL = '''
-rng = np.random.default_rng(1)
-
-def draw(_item, scale=1):
-    return scale * max(rng.random() for _ in "1")
-
-def new_closure(scale):
-    def closure(_item):
-        return draw(0) * scale / scale
-    return closure
-
-class Walker:
-    def __init__(self):
-        super().__init__()
-
-    def step(self, _item):
-        return rng.random()
-
-def timed(function):
-    return functools.wraps(function)(lambda item: function(item))
-'''
-zray.init(num_cpus=1)
-numbers = []
-with OURS(1) as pool:
-    for lines in range(3):
-        exec("\\n" * lines + CELL)
-        for function in draw, new_closure(1 << lines), Walker().step, timed(draw):
-            numbers += pool.map(function, [0])
-    for function in lambda _: rng.random(), lambda _: rng.uniform(0, 1):
-        numbers += pool.map(function, [0])
-assert numbers == [*np.random.default_rng(1).random(14)]
-"""
-
-
-@pytest.mark.parametrize("kind", ["Pool", "Executor"])
-def test_a_function_that_is_defined_again_without_an_edit_keeps_its_state(place, kind):
-    assert place.launch(START + UNEDITED, kind, env=LOCAL).communicate(timeout=90) == ("", "")
-
-
-CALLBACKS = """
-USES = []
-
-def run(callback):
-    USES.append(callback(1))
-    return len(USES)
-
-def plain(item):
-    return item
-
-def scaled(rate):
-    @functools.wraps(plain)
-    def wrapper(item):
-        return run(lambda _: rate * item)
-    return wrapper
-
-zray.init(num_cpus=1)
-counts = []
-with OURS(1) as pool:
-    for rate in range(3):
-        def bound(item, rate=rate):
-            return rate * item
-        counts += pool.map(run, [bound])
-    for plain.epoch in range(3):
-        counts += pool.map(run, [plain])
-    for rate in range(3):
-        counts += pool.map(scaled(rate), [1])
-assert counts == [*range(1, 10)], counts
-"""
-
-
-@pytest.mark.parametrize("kind", ["Pool", "Executor"])
-def test_other_values_in_a_callback_or_a_wrapper_are_no_edit(place, kind):
-    assert place.launch(START + CALLBACKS, kind, env=LOCAL).communicate(timeout=90) == ("", "")
 
 
 TABLES = """
@@ -325,11 +393,9 @@ functions = [globals()[f"read_{number}"] for number in range(6)]
 with OURS(1) as pool:
     first = []
     for function in functions:
-        exec(BETWEEN)
         first += pool.map(function, ["word1"])
     print(*pool.map(lambda _: count_rows(), [0]))
-    for LIMIT, (function, (_value, token, _calls)) in enumerate(zip(functions, first)):
-        exec(BETWEEN)
+    for function, (_value, token, _calls) in zip(functions, first):
         assert [each[1:] for each in pool.map(function, ["word1"])] == [(token, 2)]
     print(*pool.map(lambda _: count_rows(), [0]))
 """
@@ -347,8 +413,6 @@ LOOKUP = "TABLE = rows(); USE = 'TABLE[word].number'; "
         ),
         pytest.param(LOOKUP + "ROW = TABLE['word1']; USE += ' + ROW.number'", id="aliased"),
         pytest.param(LOOKUP + "TABLE = collections.defaultdict(lambda: 0, TABLE)", id="lambda"),
-        pytest.param(LOOKUP + "USE += ' + LIMIT'; LIMIT = 0; BETWEEN = 'LIMIT += 1'", id="sweep"),
-        pytest.param(LOOKUP + "BETWEEN = 'TABLE[0] = function.__name__'", id="replaced"),
         pytest.param(
             "globals().update({f'T{n}': rows(100) for n in range(10)});"
             "USE = '+'.join(f'len(T{n})' for n in range(10))",
@@ -357,28 +421,14 @@ LOOKUP = "TABLE = rows(); USE = 'TABLE[word].number'; "
     ],
 )
 def test_a_worker_keeps_a_large_global_once_and_each_function_its_caches(place, kind, setup):
-    program = START + "import os\nBETWEEN = ''\n" + TABLES
+    program = START + "import os\n" + TABLES
     assert place.drive(program, kind, setup, env=LOCAL) == "1\n1\n"
 
 
 SHARED = """
 TABLE = {number: [number] for number in range(1000)}
-ROW, RATE, MODE = TABLE[1], 2, "train"
-DEFAULTS = collections.defaultdict(lambda: RATE, dict.fromkeys(range(1000)))
-MEMO, STACK = dict.fromkeys(range(1000)), [0]
-TOPS = collections.defaultdict(lambda: STACK[-1], MEMO)
-
-class Model:
-    def __init__(self):
-        self.weights = [*range(1000)]
-
-    def __getstate__(self):
-        return {"weights": self.weights}
-
-    def predict(self):
-        return vars(self).setdefault("memo", RATE)
-
-MODEL = Model()
+ROW, RATE, STACK = TABLE[1], 2, [0]
+DEFAULTS = collections.defaultdict(lambda: RATE + STACK[-1])
 
 def size(_item):
     return len(TABLE)
@@ -391,81 +441,34 @@ def by_default(item, row=TABLE[2]):
     row.append(item)
     return TABLE[2][-1]
 
-def first(_item):
-    return MODEL.predict(), DEFAULTS.default_factory()
-
-def second(_item):
-    return MODEL.predict(), DEFAULTS.default_factory()
-
 def assign(rate):
-    global RATE
-    RATE = rate
-    return DEFAULTS.default_factory()
+    global RATE, LOOKUP
+    RATE, LOOKUP = rate, lambda item: TABLE[item]
+    STACK.append(rate)
 
-def double(rate):
-    global RATE
-    RATE = 2 * rate
-    return DEFAULTS.default_factory()
+def read(item):
+    return DEFAULTS.default_factory(), LOOKUP(item)
 
-def top(_item):
-    return TOPS.default_factory()
-
-def push(item):
-    STACK.append(item)
-    return TOPS.default_factory()
-
-def train(item):
-    return MEMO.setdefault(item, MODE)
-
-def evaluate(item):
-    return MEMO.setdefault(item, MODE)
-
-def start(_item):
-    global LOOKUP
-    LOOKUP = lambda item: TABLE[item]
-
-def look_up(item):
-    return LOOKUP(item), len(TABLE)
-
-def run(function, item=7):
-    return next(iter(pool.map(function, [item])))
-
-zray.init(num_cpus=1)
-for function in by_alias, by_default:
-    with OURS(1) as pool:
-        assert [run(size), run(function)] == [1000, 7]
-with OURS(1) as pool:
-    for RATE in 2, 3:
-        assert run(first) == run(second) == (RATE, RATE)
-with OURS(1) as pool:
-    for version in 1, 2:
-        exec(f"def remember(_item): return vars(MODEL).setdefault('version', {version})")
-        assert [run(remember), run(first)] == [version, (3, 3)]
-with OURS(1) as pool:
-    assert [run(first), run(assign, 9)] == [(3, 3), 9]
-with OURS(1) as pool:
-    assert [run(assign, 9), run(double, 2)] == [9, 4]
-    assert [run(top), run(push, 5), run(top), run(push, 6)] == [0, 5, 5, 6]
-with OURS(1) as pool:
-    for item in 7, -1:
-        for MODE, function in ("train", train), ("test", evaluate):
-            assert run(function, item) == (MODE if item < 0 else None)
-with OURS(1) as pool:
-    run(start)
-    TABLE[-1] = []
-    assert run(look_up) == ([7], 1001)
+for new_pool in STANDARD, OURS:
+    if new_pool is OURS:
+        zray.init(num_cpus=1)
+    with new_pool(1) as pool:
+        print([run(each, 7) for each in (size, by_alias, by_default, assign, read)])
 """
 
 
-@pytest.mark.parametrize("kind", ["Pool", "Executor"])
-def test_a_shared_global_keeps_its_aliases_and_gets_no_stale_cache(place, kind):
-    driver = place.launch(START + SHARED, kind, env=LOCAL)
-    _out, err = driver.communicate(timeout=90)
-    assert driver.returncode == 0, err
+@KINDS
+def test_the_globals_of_different_calls_keep_their_aliases(place, kind):
+    standard, ours = place.drive(START + REFUSED + SHARED, kind, env=LOCAL).splitlines()
+    assert ours == standard
 
 
 READS = """
-class Text:
+import abc, copy, logging, pathlib, pickle, re, typing
+import networkx, pandas, pydantic, scipy.sparse
+from zray.util.queue import Queue
+
+class Text(abc.ABC):
     def __init__(self, text=""):
         self.text = text
 
@@ -477,134 +480,80 @@ class Text:
     def lock(self):
         return threading.Lock()
 
-def frame():
-    import pandas
-    return pandas.DataFrame({"n": [1, 2]}, index=pandas.date_range("2020", periods=2))
-
-def graph():
-    import networkx
-    return networkx.path_graph(5)
-
-make, use, edit = sys.argv[2:]
-VALUE = eval(make)
-exec(f"def work(_item):\\n    {use}\\n    return LIMIT")
-zray.init(num_cpus=1)
-with OURS(1) as pool:
-    for LIMIT in 1, 2:
-        assert [*pool.map(work, [0])] == [LIMIT]
-        exec(edit)
-"""
-DROPS = "the driver has changed the global 'LIMIT', so a worker drops its changes to 'VALUE'"
-
-
-@pytest.mark.parametrize(
-    ("make", "use", "edit", "warning", "is_certain"),
-    [
-        ("graph()", "VALUE.edges, VALUE.degree[0]", "", "", True),
-        ("graph()", "VALUE.edges, VALUE.degree[0]", "VALUE.add_edge(0, 9)", "", True),
-        ("[Text('a b')]", "VALUE[0].words, VALUE[0].lock", "", "", True),
-        ("frame()", "VALUE.loc['2020-01-02']", "", "", True),
-        ("Text('a b')", "VALUE.text = VALUE.words[0]", "", DROPS, True),
-        ("np.random.default_rng()", "VALUE.random()", "", DROPS, True),
-        ("graph()", "VALUE.add_edge(0, 9)", "", DROPS, False),
-        (
-            "frame()",
-            "VALUE.loc['2020-01-02']",
-            "VALUE['n'] += 1",
-            "both changed the global 'VALUE'",
-            False,
-        ),
-    ],
-)
-def test_a_read_is_no_change_to_warn_of(place, make, use, edit, warning, is_certain):
-    for library in {"graph()": ["networkx"], "frame()": ["pandas"]}.get(make, ()):
-        pytest.importorskip(library)
-    driver = place.launch(START + READS, "Pool", make, use, edit, env=LOCAL)
-    _out, err = driver.communicate(timeout=90)
-    assert driver.returncode == 0, err
-    assert warning in err if warning else not err
-    assert ("cannot tell" not in err) == is_certain
-
-
-SWEEP = """
-CACHE = {}
-
-def cost(item):
-    return CACHE.setdefault(item, item * RATE)
-
-class Model:
-    def __init__(self, scale):
-        self.scale, self.lock = scale, threading.Lock()
+class Locked:
+    def __init__(self):
+        self.lock = threading.Lock()
 
     def __getstate__(self):
         del self.lock
         return vars(self)
 
-class Locked(Model):
     def __setstate__(self, state):
         vars(self).update(state, lock=threading.Lock())
 
-def predict(model):
-    with model.lock:
-        return model.scale * MODEL.scale
-
-zray.init(num_cpus=1)
-with OURS(1) as pool:
-    for RATE in 2, 3:
-        CACHE.clear()
-        MODEL = Model(RATE)
-        print(*pool.map(cost, [1]), *pool.map(predict, [Locked(10)]))
-"""
-
-
-@pytest.mark.parametrize("kind", ["Pool", "Executor"])
-def test_a_sweep_gets_no_stale_cache_and_no_object_that_its_pickle_has_changed(place, kind):
-    out, err = place.launch(START + SWEEP, kind, env=LOCAL).communicate(timeout=90)
-    assert out.split() == ["2", "20", "3", "30"], err
-    (warning,) = err.splitlines()
-    assert "'RATE', so a worker drops its changes to 'CACHE'" in warning
-
-
-CONFIGS = """
-import dataclasses
-
 @dataclasses.dataclass
 class Config:
-    scale: int
+    rate: float = 0.1
+    layers: list[int] = dataclasses.field(default_factory=list)
 
-def read(_item):
-    return CONFIG.scale
+class Settings(pydantic.BaseModel):
+    rate: float = 0.1
 
-def count(_item):
-    CONFIG.scale += 10
-    return CONFIG.scale
+class Point(typing.NamedTuple):
+    x: int
 
-def create(_item):
-    global LATE
-    LATE = CONFIG.scale
+class Access(enum.Flag):
+    READ, WRITE = 1, 2
 
-def read_late(_item):
-    return LATE + 0 * CONFIG.scale
+@functools.singledispatch
+def describe(value):
+    return "other"
 
-zray.init(num_cpus=1)
+@zray.remote(num_cpus=0)
+class Echo:
+    def echo(self):
+        return 1
+
+def frame():
+    table = pandas.DataFrame({"n": [1, 2]}, index=pandas.date_range("2020", periods=2))
+    table["m"], table["name"] = [3, 4], ["a", "b"]
+    return table
+
+zray.init(num_cpus=2)
+for make, use in [
+    ("networkx.path_graph(5)", "VALUE.edges, VALUE.degree[0]"),
+    ("[Text('a b'), frame()]", "VALUE[0].words, VALUE[0].lock, isinstance(1, Text), VALUE[1].T"),
+    ("frame()", "VALUE.loc['2020-01-02'], VALUE.values, VALUE.describe(), VALUE.copy()"),
+    ("frame()['n']", "VALUE.loc['2020-01-02'], VALUE.index.is_unique"),
+    ("Config()", "str(VALUE), copy.copy(VALUE), dataclasses.fields(VALUE), Config.__annotations__"),
+    ("Settings()", "VALUE.model_dump(), VALUE.model_copy(), Settings.model_json_schema()"),
+    ("Point(1)", "VALUE._asdict(), Point.__annotations__"),
+    ("Access.READ", "VALUE | Access.WRITE, ~VALUE"),
+    ("describe", "VALUE(1)"),
+    ("functools.cache(lambda n: n)", "VALUE(1)"),
+    ("scipy.sparse.csr_matrix(np.eye(3))", "VALUE.sum(), VALUE.has_canonical_format"),
+    ("logging.getLogger('app'), pathlib.Path('a'), re.compile('a')", "VALUE[0].debug(str(VALUE))"),
+    ("zray.remote(lambda: 1)", "zray.get(VALUE.options(num_cpus=0).remote())"),
+    ("Echo.remote(), zray.put(1), Echo", "zray.get([VALUE[0].echo.remote(), VALUE[1]])"),
+    ("zray.ActorGroup(Echo, 1)", "zray.get(VALUE.echo.remote())"),
+    ("Queue()", "VALUE.put(1)"),
+]:
+    VALUE = eval(make)
+    exec(f"def work(_item):\\n    {use}")
+    with OURS(1) as pool:
+        run(work)
+        work(0)
+        if refused(pool, work):
+            print(make)
 with OURS(1) as pool:
-    for function in read, count:
-        for scale in 1, 2, 3:
-            CONFIG = Config(scale)
-            print(*pool.map(function, range(2), chunksize=1), *pool.map(read, [0]))
-    list(pool.map(create, range(3), chunksize=1))
-    print(*pool.map(read_late, [0]))
-with OURS(1) as pool:
-    for LATE in 5, 6:
-        print(*pool.map(read_late, range(2), chunksize=1))
+    assert run(lambda each: each.lock.acquire(), Locked())
 """
 
 
-@pytest.mark.parametrize("kind", ["Pool", "Executor"])
-def test_the_methods_of_a_cached_class_keep_no_stale_global(place, kind):
-    out, err = place.launch(START + CONFIGS, kind, env=LOCAL).communicate(timeout=90)
-    counts = ["11 21 21", "12 22 22", "13 23 23"]
-    assert out.splitlines() == ["1 1 1", "2 2 2", "3 3 3", *counts, "23", "5 5", "6 6"], err
+def test_a_read_in_the_driver_is_no_change(place):
+    for library in "networkx", "pandas", "pydantic", "scipy":
+        pytest.importorskip(library)
+    assert place.drive(START + REFUSED + READS, "Executor", env=LOCAL) == ""
 
 
 TORCH = """
@@ -617,14 +566,37 @@ def sample(_item):
 
 zray.init(num_cpus=1)
 with OURS(1) as pool:
-    print(len({*pool.map(sample, range(4), chunksize=1)}))
+    numbers = {*pool.map(sample, range(2), chunksize=1)}
+    MODEL(torch.ones(2)).sum().backward(), MODEL.state_dict(), repr(MODEL)
+    print(len({*numbers, *pool.map(sample, range(2), chunksize=1)}))
+    torch.optim.SGD(MODEL.parameters(), 0.1).step()
+    print(refused(pool, sample))
 """
 
 
 @pytest.mark.long
 @pytest.mark.skipif(find_spec("torch") is None, reason="torch is not installed")
-def test_an_unchanged_model_resets_no_generator(place):
-    assert place.drive(START + TORCH, "Pool", env=LOCAL) == "4\n"
+def test_a_model_changes_with_its_weights_and_not_with_its_use(place):
+    assert place.drive(START + REFUSED + TORCH, "Pool", env=LOCAL) == "4\nMODEL\n"
+
+
+JOBLIB = """
+import joblib, zray.util.joblib
+
+def scaled(item):
+    return item * RATE
+
+zray.init(num_cpus=1)
+zray.util.joblib.register()
+with joblib.parallel_config(backend="zray"), joblib.Parallel(n_jobs=2) as parallel:
+    for RATE in 1, 2:
+        print(*parallel(joblib.delayed(scaled)(item) for item in (1, 2)))
+"""
+
+
+def test_joblib_gets_the_present_globals_of_the_driver(place):
+    pytest.importorskip("joblib")
+    assert place.drive(START + JOBLIB, "Executor", env=LOCAL) == "1 2\n2 4\n"
 
 
 ENVIRON = """
@@ -656,16 +628,16 @@ def work(item):
     return zray.get(MODEL.predict.remote(int(scaled([item])[0])), timeout=30)
 
 zray.init(num_cpus=1, resources={"device": 1})
-with OURS(1) as pool:
-    for SCALE in 1, 2, 3:
-        MODEL = Model.remote()
-        zray.get(MODEL.predict.remote(0), timeout=30)
+for SCALE in 1, 2, 3:
+    MODEL = Model.remote()
+    zray.get(MODEL.predict.remote(0), timeout=30)
+    with OURS(1) as pool:
         print(*pool.map(work, [1]))
 """
 
 
-@pytest.mark.parametrize("kind", ["Pool", "Executor"])
-def test_a_worker_keeps_no_actor_or_setting_that_the_driver_has_replaced(place, kind):
+@KINDS
+def test_a_closed_pool_keeps_no_actor_alive(place, kind):
     assert place.drive(START + REPLACED, kind, env=LOCAL).split() == ["1", "2", "3"]
 
 
@@ -717,21 +689,3 @@ def test_a_function_that_is_made_remote_for_each_call_keeps_its_state(one_worker
     assert [zray.get(zray.remote(sample).remote()) for _ in range(9)] == [
         sample() for _ in range(9)
     ]
-
-
-TWO_PICKLERS = """
-seen = []
-def count():
-    seen.append(1)
-    return len(seen)
-
-with OURS(1) as pool:
-    counts = []
-    for count.__doc__ in ("", b"", ""):  # No template takes a docstring of bytes.
-        counts.append(pool.apply(count))
-assert counts == [1, 2, 3], counts
-"""
-
-
-def test_a_function_that_arrives_with_and_without_a_template_is_not_edited(place):
-    place.drive(START + TWO_PICKLERS, "Pool", env=LOCAL)

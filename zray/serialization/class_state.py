@@ -12,8 +12,8 @@ attributes at every load. zray differs from that in four ways:
 """
 
 from abc import ABCMeta
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -42,6 +42,30 @@ class _History:
 
 
 _histories: WeakKeyDictionary[type[Any], _History] = WeakKeyDictionary()
+_pinned: list[dict[type[Any], dict[str, Any]]] = []
+"""The arguments of the running blocks of pinning()."""
+
+
+@contextmanager
+def pinning(classes: dict[type[Any], dict[str, Any]]) -> Generator[None]:
+    """Give classes these attributes, and let no load modify the classes during the block.
+
+    The block may add classes. At its end, `classes` gets the attributes that each class has then.
+    """
+    for cls, attributes in classes.items():
+        present = vars(cls)
+        for name in present.keys() - attributes.keys():
+            type.__delattr__(cls, name)
+        for name, value in attributes.items():
+            if present.get(name, present) is not value:
+                type.__setattr__(cls, name, value)
+    _pinned.append(classes)
+    try:
+        yield
+    finally:
+        _pinned.pop()
+        for cls in classes:
+            classes[cls] = {**vars(cls)}
 
 
 def is_local(cls: type[Any]) -> bool:
@@ -104,6 +128,8 @@ def set_class_state(cls: type[Any], state: tuple[Any, ...]) -> None:
     """Install one version of a class. Stored pickles name this function."""
     attributes, slots, setter, deleted, persistent, *sender = state
     class_id, is_from_actor = sender or (None, False)
+    if any(cls in classes for classes in _pinned):
+        return
     history = _histories.get(cls)
     if history is None:
         history = _History(is_local=cls in bindings.rebound, skeleton=vars(cls))

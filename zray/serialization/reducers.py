@@ -93,12 +93,17 @@ def dump_by_value(
         buffer_callback: takes the out-of-band buffers.
         pickler: a pickler factory to use in place of by_value_pickler().
     """
-    install_tensor_reducer()
-    install_frame_reducer()
-    _install_state_reducer()  # Required for correctness. The Arrow reducer only saves space.
+    install_library_reducers()
     file = io.BytesIO()
     (pickler or by_value_pickler())(file, protocol=5, buffer_callback=buffer_callback).dump(value)
     return file.getvalue()
+
+
+def install_library_reducers() -> None:
+    """Install the reducers that a by-value pickler needs for the imported libraries."""
+    install_tensor_reducer()
+    install_frame_reducer()
+    _install_state_reducer()  # Required for correctness. The Arrow reducer only saves space.
 
 
 @cache

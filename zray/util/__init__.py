@@ -5,7 +5,9 @@ queue.py                  Queue, a FIFO queue shared between processes
 completion.py             as_completed() and map_unordered()
 executor.py               a concurrent.futures.Executor that runs tasks
 multiprocessing.py        a multiprocessing.Pool that runs actors
-worker_globals.py         keeps the globals in the workers of a Pool or an Executor
+global_log.py             sends each global once to the workers of a Pool or an Executor
+global_digests.py         notices that the driver has changed such a global
+worker_globals.py         keeps those globals while a cluster still has release 0.6
 joblib.py                 a backend for joblib, and thus for scikit-learn
 joblib_batch.py           pickles joblib's batches, with memmaps and large arrays
 gymnasium/                vector environments for Gymnasium and Stable-Baselines3

@@ -24,9 +24,12 @@ from zray.protocol import knobs
 from zray.protocol.units import RESOURCE_UNITS
 from zray.refs import ObjectRef
 from zray.remote_function import RemoteFunction
+from zray.serialization import arrays
+from zray.serialization.blob import PLAIN
 from zray.serialization.closure_tasks import transient
 from zray.state import cluster_resources
-from zray.util.worker_globals import WorkerGlobals, with_addresses
+from zray.util.global_log import ReceivedGlobals, SentGlobals, Submission
+from zray.util.worker_globals import WorkerGlobals
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -118,15 +121,52 @@ class _Future[T](RefFuture[T]):
 class _Call:
     """A call that has not been submitted yet."""
 
-    __slots__ = ("args", "function", "future", "kwargs")
+    __slots__ = ("args", "function", "future", "kwargs", "submission")
 
     def __init__(
-        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        submission: Submission,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
     ) -> None:
+        submission.add((*args, *kwargs.values()))
+        self.submission = submission
         self.function = function
         self.args = args
         self.kwargs = kwargs
         self.future: RefFuture[Any] = _Future()
+
+    def task_arguments(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the positional and keyword arguments of the task, which begin with a function."""
+        function, args, kwargs = self.function, self.args, self.kwargs
+        if self.submission.has_code and not kwargs and PLAIN.issuperset(map(type, args)):
+            return (self.submission.pack_shared(function), *args), {}
+        if self.submission.has_code:
+            inner = dict[int | str, Any](enumerate(args)) | kwargs
+            outer = {key: each for key, each in inner.items() if _is_task_argument(each)}
+            bound = partial(_call_with, function, inner | dict.fromkeys(outer), [*outer])
+            parts = {"function": function, "args": args, "kwargs": kwargs}
+            return (self.submission.pack(bound, parts), *outer.values()), {}
+        if "self" in kwargs:  # This keyword would collide with that of .remote().
+            function, kwargs = partial(function, **kwargs), {}
+        return (function, *args), kwargs
+
+
+def _is_task_argument(value: Any) -> bool:
+    """Return whether a value stays outside a packed call. Tasks resolve refs and share arrays."""
+    if type(value) is arrays.array_type:
+        return not value.dtype.hasobject
+    return isinstance(value, ObjectRef)
+
+
+def _call_with(
+    function: Callable[..., Any], arguments: dict[Any, Any], keys: list[Any], /, *values: Any
+) -> Any:
+    """Call a function. `arguments` has positions and keywords, and `values` are those of `keys`."""
+    arguments.update(zip(keys, values, strict=True))
+    args = [each for key, each in arguments.items() if type(key) is int]
+    return function(*args, **{key: each for key, each in arguments.items() if type(key) is not int})
 
 
 def places_for(request: Mapping[str, int]) -> int:
@@ -147,17 +187,17 @@ def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         raise _ExitError(*exited.args) from exited
 
 
-def _new_task_function() -> Callable[..., Any]:
+def _new_task_function(worker_globals: ReceivedGlobals | WorkerGlobals) -> Callable[..., Any]:
     """Return the remote function of one executor. Each worker's copy of it has the globals."""
 
-    def call(_token: str, kept: WorkerGlobals, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def call(_token: str, kept: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         is_chunk = type(function) is partial and function.func is _call_each
         with kept.calling(function.args[0] if is_chunk else function, (args, kwargs)) as own:
             if is_chunk:
                 return _call(_call_each, own, *function.args[1:], *args)
             return _call(own, *args, **kwargs)
 
-    bound = transient(call, os.urandom(8).hex(), WorkerGlobals())
+    bound = transient(call, os.urandom(8).hex(), worker_globals)
     bound.__name__ = _call.__name__
     return bound
 
@@ -173,6 +213,9 @@ class Executor(concurrent.futures.Executor):
     Calls and results are pickled, as with ProcessPoolExecutor, but lambdas and functions of
     __main__ work too. An ObjectRef argument is replaced by its value, so an array that many calls
     need can be sent once: ``executor.submit(f, zray.put(array))``.
+
+    A worker gets each global of the script once, and keeps its copy. submit() and map() raise
+    UserError for a call that uses a global that the driver has changed since then.
 
     A call runs at most once, unless max_retries or retry_exceptions is set. If its worker dies, its
     future gets a WorkerCrashedError that is also a BrokenProcessPool. Other calls are not affected.
@@ -198,9 +241,11 @@ class Executor(concurrent.futures.Executor):
         options = TaskOptions.parse(task_options)
         self._is_named = options.name is not None
         self._request = options.resource_request()
-        self._task = RemoteFunction(_new_task_function(), options)
-        self._by_name: dict[str, RemoteFunction] = {}
         self._client: CoreWorker = global_state.runtime()
+        self._sent = SentGlobals()
+        worker_globals = ReceivedGlobals() if self._sent.is_enabled else WorkerGlobals()
+        self._task = RemoteFunction(_new_task_function(worker_globals), options)
+        self._by_name: dict[str, RemoteFunction] = {}
         self._limit = max_workers
         self._window = _Window(places_for(self._request))
         self._max_workers = max_workers or self._window.slots
@@ -223,7 +268,7 @@ class Executor(concurrent.futures.Executor):
             RuntimeError: the executor has been shut down.
             BrokenExecutor: the zray session has ended.
         """
-        return self._submit([_Call(with_addresses(fn), args, kwargs)])[0]
+        return self._submit([_Call(Submission(self._sent, fn), fn, args, kwargs)])[0]
 
     def _submit(self, calls: list[_Call]) -> list[RefFuture[Any]]:
         if not calls:
@@ -279,13 +324,15 @@ class Executor(concurrent.futures.Executor):
         timeout_s = seconds(timeout, allow_negative=True)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         items = zip(*iterables, strict=False)
-        fn = with_addresses(fn)
+        submission = Submission(self._sent, fn)
         if chunksize == 1:
-            calls = (_Call(fn, args, {}) for args in items)
+            calls = (_Call(submission, fn, args, {}) for args in items)
             return _results(self._submit, calls, deadline, buffersize)
         chunks = iter(lambda: list(islice(items, chunksize)), [])
         call_chunk = partial(_call_each, fn, len(iterables))
-        calls = (_Call(call_chunk, tuple(chain.from_iterable(chunk)), {}) for chunk in chunks)
+        calls = (
+            _Call(submission, call_chunk, tuple(chain.from_iterable(chunk)), {}) for chunk in chunks
+        )
         if buffersize is not None:
             buffersize = -(-buffersize // chunksize)
         parts = _results(self._submit, calls, deadline, buffersize)
@@ -302,14 +349,13 @@ class Executor(concurrent.futures.Executor):
 
     def _submit_task(self, call: _Call) -> None:
         """Submit a call as a task, unless it was cancelled."""
-        future, function, args, kwargs = call.future, call.function, call.args, call.kwargs
+        future = call.future
         if not future.set_running_or_notify_cancel():
             return
-        if "self" in kwargs:  # This keyword would collide with that of .remote().
-            function, kwargs = partial(function, **kwargs), {}
         try:
             self._client.connection.check_usable()
-            ref = self._task_of(function).remote(function, *args, **kwargs)
+            args, kwargs = call.task_arguments()
+            ref = self._task_of(call.function).remote(*args, **kwargs)
         except Exception as error:  # An unpicklable call fails only its own future.
             future.set_exception(error)
             return
@@ -349,6 +395,8 @@ class Executor(concurrent.futures.Executor):
                 self._changed.wait_for(lambda: self._in_flight or self._closed, _IDLE_S)
             if not self._in_flight:
                 self._thread = None
+                if self._closed:
+                    self._sent.close()
                 return False
         return True
 
@@ -404,6 +452,8 @@ class Executor(concurrent.futures.Executor):
                         future.set_running_or_notify_cancel()  # Wakes futures.wait().
             self._changed.notify_all()
             thread = self._thread
+            if thread is None:
+                self._sent.close()
         if wait and thread is not None:
             thread.join()
 

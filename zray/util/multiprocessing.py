@@ -9,8 +9,9 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from zray import api, errors
 from zray.client import global_state
@@ -18,7 +19,8 @@ from zray.decorators import remote
 from zray.options.timeout import seconds
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.state import cluster_resources
-from zray.util.worker_globals import WorkerGlobals, with_addresses
+from zray.util.global_log import PackedCall, ReceivedGlobals, SentGlobals, Submission
+from zray.util.worker_globals import WorkerGlobals
 
 Call = tuple[tuple[Any, ...], dict[str, Any]]
 TimeoutError = multiprocessing.TimeoutError
@@ -42,33 +44,53 @@ class _Failed:
 class _PoolWorker:
     """The actor that serves as one worker of the pool."""
 
-    def __init__(self, initializer: Callable[..., Any] | None, initargs: tuple[Any, ...]) -> None:
-        self._globals = WorkerGlobals(assigns_for_good=True)
+    def __init__(self, initializer: Any, initargs: tuple[Any, ...]) -> None:
+        has_log = isinstance(initializer, PackedCall)
+        self._globals = ReceivedGlobals() if has_log else WorkerGlobals()
         if initializer is not None:
-            self._globals.initialize(initializer, initargs)
+            with self._globals.calling(initializer, initargs) as own_initializer:
+                own_initializer(*initargs)
 
-    def run(self, function: Callable[..., Any], calls: list[Call]) -> list[Any]:
-        """Return each call's result or error. A failure does not affect the other calls."""
-        results: list[Any] = []
-        with self._globals.calling(function, calls) as own_function:
-            for args, kwargs in calls:
-                try:
-                    results.append(own_function(*args, **kwargs))
-                except Exception as error:
-                    name = getattr(function, "__qualname__", repr(function))
-                    results.append(_Failed(encode_exception(error, where=name, pid=os.getpid())))
+    def run(self, function: Any, calls: list[Call]) -> list[Any]:
+        """Return each call's result or error. A PackedCall contains its calls."""
+        with self._globals.calling(function, calls) as own:
+            run = own if isinstance(function, PackedCall) else partial(_run_calls, own, calls)
+            results: list[Any] = run()
         return results
 
 
-class _Chunk:
+def _run_calls(function: Callable[..., Any], calls: list[Call]) -> list[Any]:
+    """Return each call's result or error. A failure does not affect the other calls."""
+    results: list[Any] = []
+    for args, kwargs in calls:
+        try:
+            results.append(function(*args, **kwargs))
+        except Exception as error:
+            name = getattr(function, "__qualname__", repr(function))
+            results.append(_Failed(encode_exception(error, where=name, pid=os.getpid())))
+    return results
+
+
+def _arguments_of(calls: list[Call]) -> Iterator[Any]:
+    for args, kwargs in calls:
+        yield from args
+        yield from kwargs.values()
+
+
+class _Chunk(NamedTuple):
     """A group of calls that are sent to one worker together."""
 
-    def __init__(
-        self, function: Callable[..., Any], calls: list[Any], finished: Callable[[list[Any]], None]
-    ) -> None:
-        self.function = with_addresses(function)
-        self.calls = calls
-        self.finished = finished
+    submission: Submission
+    function: Callable[..., Any]
+    calls: list[Call]
+    finished: Callable[[list[Any]], None]
+
+    def arguments(self) -> tuple[Any, list[Call]]:
+        """Return the arguments for _PoolWorker.run()."""
+        if not self.submission.has_code:
+            return self.function, self.calls
+        parts = {"function": self.function, "calls": self.calls}
+        return self.submission.pack(partial(_run_calls, self.function, self.calls), parts), []
 
 
 class AsyncResult:
@@ -161,6 +183,7 @@ class ResultIterator:
     ) -> None:
         self._pool = pool
         self._function = function
+        self._submission = Submission(pool._sent, function)
         self._items = iter(items)
         self._chunksize = chunksize
         self._ordered = ordered
@@ -185,6 +208,10 @@ class ResultIterator:
         if not calls and not failure:
             self._exhausted = True
             return
+        try:
+            self._submission.add(_arguments_of(calls))
+        except errors.UserError as error:
+            calls, failure = [], [_failed(error)] * len(calls) + failure
         position = self._submitted
         self._submitted += 1
 
@@ -193,7 +220,7 @@ class ResultIterator:
                 self._arrived[position] = results + failure
                 self._changed.notify_all()
 
-        self._pool._submit(_Chunk(self._function, calls, finished))
+        self._pool._submit(_Chunk(self._submission, self._function, calls, finished))
 
     def __iter__(self) -> Iterator[Any]:
         return self
@@ -247,6 +274,9 @@ def _init_session(address: str | None, processes: int | None) -> None:
 class Pool:
     """A pool of worker processes, with the API of multiprocessing.Pool.
 
+    A worker gets each global of the script once, and keeps its copy. A call that uses a global that
+    the driver has changed since then raises UserError.
+
     Args:
         processes: the number of workers. The default is the number of CPUs in the cluster. If the
             pool starts a node, that node gets this many CPUs.
@@ -282,7 +312,8 @@ class Pool:
             _init_session(ray_address, processes)
         if processes is None:
             processes = max(1, int(cluster_resources().get("CPU", 1)))
-        self._setup = (initializer, tuple(initargs or ()))
+        self._sent = SentGlobals()
+        self._setup = self._pack_setup(initializer, tuple(initargs or ()))
         self._options = {"max_restarts": -1, **(ray_remote_args or {})}
         self._calls_max = maxtasksperchild
         self._changed = threading.Condition()
@@ -292,6 +323,14 @@ class Pool:
         self._workers: list[Any] = [self._new_worker() for _ in range(processes)]
         self._idle: deque[int] = deque(range(processes))
         self._calls = [0] * processes
+
+    def _pack_setup(self, initializer: Any, initargs: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Return the arguments of a worker's constructor."""
+        if not self._sent.is_enabled:
+            return initializer, initargs
+        setup = tuple if initializer is None else partial(initializer, *initargs)
+        parts = {"initializer": initializer, "initargs": initargs}
+        return Submission(self._sent, None).pack(setup, parts), ()
 
     def _new_worker(self) -> Any:
         return remote(_PoolWorker).options(**self._options).remote(*self._setup)
@@ -314,7 +353,7 @@ class Pool:
 
     def _run(self, chunk: _Chunk, position: int) -> None:
         try:
-            ref = self._workers[position].run.remote(chunk.function, chunk.calls)
+            ref = self._workers[position].run.remote(*chunk.arguments())
         except Exception as error:
             # An unpicklable argument fails only its own chunk.
             self._on_chunk_done(chunk, position, [_failed(error)] * len(chunk.calls))
@@ -361,13 +400,15 @@ class Pool:
         error_callback: Callable[[BaseException], Any] | None,
     ) -> AsyncResult:
         self._check_running()
+        submission = Submission(self._sent, function)
+        submission.add(each for calls in chunks for each in _arguments_of(calls))
         result = AsyncResult(len(chunks), single, callback, error_callback)
         for position, calls in enumerate(chunks):
 
             def finished(results: list[Any], position: int = position) -> None:
                 result._receive(position, results)
 
-            self._submit(_Chunk(function, calls, finished))
+            self._submit(_Chunk(submission, function, calls, finished))
         return result
 
     # -- single calls ----------------------------------------------------------------------------
@@ -480,6 +521,8 @@ class Pool:
         for worker in workers:
             if global_state.is_initialized():
                 api.kill(worker)
+        self._setup = ()
+        self._sent.close()
         cancelled = _failed(errors.TaskCancelledError("the pool was terminated"))
         for chunk in dropped:
             chunk.finished([cancelled] * len(chunk.calls))

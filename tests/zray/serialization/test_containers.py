@@ -21,6 +21,7 @@ from zray.errors import SerializationError
 from zray.gateway.values import ResultEncoder
 from zray.journal import constructor_arguments
 from zray.protocol import version
+from zray.protocol.packing import packb
 from zray.serialization import blob, start_hook
 from zray.serialization.containers import CONTAINERS, IMMUTABLE, MAPPINGS, SETS, values_in
 from zray.serialization.content_hash import ContentHasher
@@ -28,7 +29,6 @@ from zray.serialization.inspect import culprits
 from zray.serialization.plain_values import encode_for_gateway
 from zray.serialization.safe_codec import NotData, encode_data
 from zray.serialization.snapshots import Snapshot
-from zray.util import worker_globals
 
 each_kind = pytest.mark.parametrize("kind", CONTAINERS)
 STORED = {
@@ -117,7 +117,7 @@ def test_a_resume_compares_the_members_of_an_argument(kind):
     )
     assert not constructor_arguments.differences(one, same)
     assert constructor_arguments.differences(one, other)
-    uncompared = constructor_arguments.summarize(signature, [object()], {})
+    uncompared = packb({"settings": (None, False)})  # Release 0.6 has stored this for an object.
     assert not constructor_arguments.differences(uncompared, one)
 
 
@@ -165,9 +165,6 @@ def test_a_snapshot_notices_a_change_of_a_member(kind):
 def test_a_container_is_data(kind):
     value = holding(kind, 1)
     assert start_hook._summary(value) == 1
-    assert worker_globals._is_plain(value)
-    assert not worker_globals._is_plain(holding(kind, Part()))
-    assert worker_globals._is_immutable(value) == (kind in IMMUTABLE)
     assert _is_mutable(kind) == (kind not in IMMUTABLE)
 
 
