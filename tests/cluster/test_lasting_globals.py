@@ -527,7 +527,7 @@ for make, use in [
     ("frame()['n']", "VALUE.loc['2020-01-02'], VALUE.index.is_unique"),
     ("Config()", "str(VALUE), copy.copy(VALUE), dataclasses.fields(VALUE), Config.__annotations__"),
     ("Settings()", "VALUE.model_dump(), VALUE.model_copy(), Settings.model_json_schema()"),
-    ("Point(1)", "VALUE._asdict(), Point.__annotations__"),
+    ("Point(1)", "repr(VALUE), Point.__annotations__"),
     ("Access.READ", "VALUE | Access.WRITE, ~VALUE"),
     ("describe", "VALUE(1)"),
     ("functools.cache(lambda n: n)", "VALUE(1)"),

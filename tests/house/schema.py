@@ -60,6 +60,8 @@ ACTORS = (
 EXCUSED: dict[str, str] = {
     "protocol.specs.TaskSpec": "`any_attempt` is now `comparison`, and a bool under version 5",
     "actors.recovery.attempts.SentCall": "`puts` is now `marks`, and has no ids under version 5",
+    "topics.subscriptions.Row": "`backlog` may be a float, which every release only compares",
+    "actors.keyed.subscriptions.SubscriptionRow": "its `backlog` is that of a topic's Row",
     "protocol.method_names.REQUEST_SINCE": "it was a gate on version 7, and was never sent",
     "protocol.messages.HasDurableState": "release 0.5 was the last one to send it",
     "protocol.messages.MayRevive": "release 0.5 was the last one to send it",

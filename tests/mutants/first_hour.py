@@ -15,8 +15,8 @@ FIRST_HOUR = (
     Fault(
         "earlier runs: a group resumes with other arguments",
         "zray/groups/stored_size.py",
-        "stored = stored_arguments.read(runtime, first)",
-        'stored = b""',
+        "stored_summary = stored_arguments.read(runtime, first)",
+        'stored_summary = b""',
         f"{_RUNS}::test_a_resume_refuses_other_arguments_and_keeps_the_state[group]",
     ),
     Fault(

@@ -8,7 +8,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from zray import errors
-from zray.actor import lookup, named_handle, remote_durable, stored_arguments
+from zray.actor import lookup, remote_durable, stored_arguments
+from zray.actor.handle import named_handle
 from zray.client.core_worker import CoreWorker
 from zray.host.node_directory import UNPACKED_FILES
 from zray.journal import constructor_arguments, durable_directory

@@ -24,7 +24,7 @@ _SINCE = 8
 
 def publish(runtime: CoreWorker, spec: DurableSpec, summary: bytes) -> None:
     """Copy the summary of an actor with durable=True to the GCS. The actor calls this."""
-    if summary and not spec.directory and version.in_use() >= _SINCE:
+    if summary and version.in_use() >= _SINCE:
         with contextlib.suppress(errors.GcsError):  # The actor also checks a resume itself.
             Table(runtime, _TABLE).put(spec.identity, summary)
 

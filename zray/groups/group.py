@@ -25,6 +25,7 @@ from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.groups.fan_out import SharedArguments, is_disconnected, is_interrupting, observe
 from zray.options.table import ActorOptions, MethodOptions
+from zray.protocol import version
 from zray.protocol.specs import GROUP_CLASS_PREFIX, DurableSpec
 from zray.remote_function import CalledWithOptions, refused
 from zray.serialization.annotations import signature_of
@@ -367,9 +368,7 @@ def _start(
         cls = cls._in_cluster_directory()
     spec = GroupSpec(_member_class(cls), args, kwargs, size, name, namespace)
     if options.durable:
-        from .stored_size import prepare  # Few groups need it.
-
-        spec = prepare(runtime, spec, options)
+        spec = _checked_against_state(runtime, spec)
     # The coordinator dies with its creator's node anyway, so no other node should be able to take
     # it down. In a captured placement group it inherits that group instead, for its members.
     local = NodeAffinitySchedulingStrategy(runtime.connection.node.hex(), soft=True)
@@ -394,6 +393,18 @@ def _start(
             runtime.actors.kill(coordinator._actor_id, coordinator._class_name, no_restart=True)
         raise
     return coordinator
+
+
+def _checked_against_state(runtime: CoreWorker, spec: GroupSpec) -> GroupSpec:
+    """Return a durable group's spec with its summary. Raises OptionError if no resume fits it."""
+    from zray.actor.durable import init_summary  # Few groups need these.
+
+    from . import stored_size
+
+    cls, options = spec.member_class.__wrapped__, spec.member_class._options
+    summary = init_summary(cls, spec.args, spec.kwargs, must_match=not options.get_if_exists)
+    stored_size.check_resume(runtime, options, spec.size, summary)
+    return spec._replace(init_summary=summary) if version.in_use() >= stored_size.SINCE else spec
 
 
 def _coordinator_class(cls: ActorClass, options: dict[str, Any]) -> ActorClass:

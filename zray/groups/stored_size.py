@@ -21,52 +21,44 @@ from zray.options.table import ActorOptions
 from zray.protocol import version
 from zray.protocol.specs import DurableSpec
 
-from .coordinator import GroupSpec
-
 _FORMAT = 1
-_SINCE = 8
+SINCE = 8
 """The cluster version from which every coordinator keeps the record up to date."""
 _TABLE = "zray.durable.sizes"
 
 
-def prepare(runtime: CoreWorker, spec: GroupSpec, options: ActorOptions) -> GroupSpec:
-    """Return the spec of a durable group with the summary of its arguments.
+def check_resume(runtime: CoreWorker, options: ActorOptions, size: int, summary: bytes) -> None:
+    """Raise OptionError if a group's stored state has another size, or other arguments.
 
-    Raises:
-        OptionError: the group's stored state has another size, or other arguments.
+    Args:
+        options: the options of the members, with the name and the namespace of the group.
+        summary: the summary of the arguments of the members' __init__.
     """
-    cls, must_match = spec.member_class.__wrapped__, not options.get_if_exists
-    summary = durable.init_summary(cls, spec.args, spec.kwargs, must_match=must_match)
+    name, namespace = options.name or "", options.namespace or runtime.job.namespace
+    if (first := durable.find_member(runtime, options, namespace, f"{name}/0")) is None:
+        return
     with durable.unless_running(options):
-        member_options = spec.member_class._options
-        if first := durable.find_member(runtime, member_options, spec.namespace, f"{spec.name}/0"):
-            _check_size(runtime, spec, first)
-            stored = stored_arguments.read(runtime, first)
-            constructor_arguments.check(f"group {spec.name!r}", stored, summary)
-    return spec._replace(init_summary=summary) if version.in_use() >= _SINCE else spec
+        if (stored := _read(runtime, first) or _infer(runtime, name, size, first)) != size:
+            raise errors.OptionError(
+                f"size={size}: the stored state of group {name!r} has {stored} members, and by(key)"
+                f" would lead to others. Pass size={stored}, and then call resize({size})",
+                option="size",
+            )
+        stored_summary = stored_arguments.read(runtime, first)
+        constructor_arguments.check(f"group {name!r}", stored_summary, summary)
 
 
-def _check_size(runtime: CoreWorker, spec: GroupSpec, first: DurableSpec) -> None:
-    size = _read(runtime, first) or _infer(runtime, spec, first)
-    if size != spec.size:
-        raise errors.OptionError(
-            f"size={spec.size}: the stored state of group {spec.name!r} has {size} members, and"
-            f" by(key) would lead to others. Pass size={size}, and then call resize({spec.size})",
-            option="size",
-        )
-
-
-def _infer(runtime: CoreWorker, spec: GroupSpec, first: DurableSpec) -> int:
-    """Return the size of a group without a record, which is `spec.size` if that is possible."""
-    members = (first._replace(name=f"{spec.name}/{index}") for index in range(spec.size + 1))
+def _infer(runtime: CoreWorker, name: str, size: int, first: DurableSpec) -> int:
+    """Return the size of a group without a record, which is `size` if that is possible."""
+    members = (first._replace(name=f"{name}/{index}") for index in range(size + 1))
     count = len([*itertools.takewhile(lambda each: durable.find_state(runtime, each), members)])
-    if count > spec.size:
+    if count > size:
         logging.getLogger("zray").warning(
             "zray: group %r resumes with size=%d, so it does not use the state of '%s/%d'. Unless a"
             " shrink has removed that member, resize() the group to its last size",
-            *(spec.name, spec.size, spec.name, spec.size),
+            *(name, size, name, size),
         )
-    return min(count, spec.size)
+    return min(count, size)
 
 
 def write(runtime: CoreWorker, first: DurableSpec, size: int) -> None:
@@ -75,7 +67,7 @@ def write(runtime: CoreWorker, first: DurableSpec, size: int) -> None:
     Raises:
         DurabilityError: the directory cannot be written.
     """
-    if version.in_use() < _SINCE:
+    if version.in_use() < SINCE:
         return
     record = json.dumps({"format": _FORMAT, "size": size}).encode()
     if not first.directory:

@@ -89,14 +89,12 @@ def changed_error(name: str) -> errors.UserError:
 # -- Pickling ------------------------------------------------------------------------------------
 
 
-def _namespace(*_arguments: Any) -> Any:
-    """Stand for ReceivedGlobals.namespace() in a pickle."""
-    raise NotImplementedError
+def _namespace(*_arguments: Any) -> None:
+    """Stand for ReceivedGlobals.namespace() in a pickle. _Unpickler replaces this function."""
 
 
-def _global(*_arguments: Any) -> Any:
-    """Stand for ReceivedGlobals.lookup() in a pickle."""
-    raise NotImplementedError
+def _global(*_arguments: Any) -> None:
+    """Stand for ReceivedGlobals.lookup() in a pickle. _Unpickler replaces this function."""
 
 
 class _Namespace(NamedTuple):
