@@ -77,6 +77,7 @@ _MODULES = (
     "supervision",
     "keyed_actors",
     "topics.topic",
+    "groups.stored_size",
     "launch.admin_client",
     "util.placement_group",
     "util.state",
