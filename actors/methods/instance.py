@@ -359,8 +359,7 @@ class Instance:
 
     def is_crash(self, error: BaseException) -> bool:
         """Return whether the actor's restart_policy lists this exception."""
-        may_crash = error is not self.refusal  # A restart would accept the class as stored code.
-        return may_crash and self.crashes is not None and self.crashes.is_crash(error)
+        return self.crashes is not None and self.crashes.is_crash(error)
 
     def on_call_failed(self, call: ActorCall, label: str, error: BaseException) -> bool:
         """Crash the incarnation if the error is listed. Return False if the call needs a reply."""

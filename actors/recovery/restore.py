@@ -141,22 +141,20 @@ class Restorer:
         if self._parts.checkpointer.failure and not log.is_replayed:
             raise errors.SerializationError(self._parts.checkpointer.failure)
         self._parts.determinants.load(record=log.is_replayed)
+        if (durable := instance.spec.durable) is not None and not durable.directory:
+            from zray.actor import stored_arguments  # Few actors need it.
+
+            summary = self._parts.checkpointer.init_summary
+            stored_arguments.publish(self._context.runtime, durable, summary)
         self._commits.on_started()
 
     def _load_init_summary(self, *, has_new_creator: bool) -> None:
-        """Keep the summary of the arguments that __init__ got, and warn of a resume with others."""
+        """Keep the summary of the arguments that __init__ got, and refuse a resume with others."""
         stored, given = self._contents.init_summary, self._instance.spec.init_summary
         is_created = self._contents.checkpoint is not None
         self._parts.checkpointer.init_summary = stored if is_created else given
-        if not (is_created and has_new_creator and stored and given):
-            return
-        if ignored := constructor_arguments.differences(stored, given):
-            print(
-                f"zray: {self._instance.description} resumes its stored state, so __init__ does not"
-                f" run, and these new arguments are ignored: {', '.join(ignored)}. Set such values"
-                " with a method, or start afresh under another name or in another directory",
-                file=sys.stderr,
-            )
+        if is_created and has_new_creator:  # The creator may have been unable to read the summary.
+            constructor_arguments.check(self._instance.description, stored, given)
 
     # -- A new actor -----------------------------------------------------------------------------
 

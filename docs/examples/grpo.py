@@ -123,7 +123,7 @@ class Optimizer:
 
 
 def start_optimizer(directory: Path, *arguments):
-    """Create the optimizer, or resume the one in the directory."""
+    """Create the optimizer, or resume the one in the directory. Another model is refused."""
     durable = zray.remote(name="optimizer", recovery="state", durable=directory)
     return durable(Optimizer).remote(*arguments)
 
@@ -146,9 +146,7 @@ def main() -> None:
     learners = [Learner.remote(args.model) for _ in range(args.learners)]
     zray.get([actor.__ray_ready__.remote() for actor in generators + learners])
     optimizer = start_optimizer(args.directory, args.model, learners[0].initial_weights.remote())
-    model, rewards = zray.get(optimizer.progress.remote())
-    if model != args.model:
-        sys.exit(f"failed: {args.directory} has a run of {model}: choose another --directory")
+    _model, rewards = zray.get(optimizer.progress.remote())
     print(f"ready: the optimizer is at step {len(rewards)}", flush=True)
 
     weights = optimizer.weights.remote()

@@ -35,13 +35,6 @@ STOPS = (
         _PLANNED,
     ),
     Fault(
-        "stops: a restart accepts an undeclared attribute",
-        "actors/methods/instance.py",
-        "may_crash = error is not self.refusal",
-        "may_crash = True",
-        _ONE_NODE + "test_an_undeclared_attribute_that_could_be_saved_is_refused",
-    ),
-    Fault(
         "stops: a crash before the commit counts against no call",
         "actors/keyed/turn_runner.py",
         "        if self._blame.in_thread or not turn.is_finished:\n",

@@ -283,9 +283,9 @@ subscribe() waits this long."""
 
 TOPIC_BACKLOG_MAX = knobs.counts(50_000)
 """The default number of unanswered messages from one publisher to one subscriber of a topic.
-Further ones are dropped and counted."""
+Further ones are dropped and counted, or refused if the subscriber has a journal."""
 TOPIC_BACKLOG_BYTES_MAX = knobs.counts(64 * 1024 * 1024)
-"""The size of those messages at which further ones are dropped too."""
+"""The size of those messages at which further ones are dropped or refused too."""
 
 TOPIC_CONFLATED_BYTES_MAX = knobs.counts(256 * 1024 * 1024)
 """The size of the values that one publisher holds for one subscription with conflate=True."""
