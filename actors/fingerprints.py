@@ -1,14 +1,15 @@
 """Fingerprints, which show whether another attempt has produced the same value.
 
 A fingerprint is a content hash in which a reference stands for its origin (origins.py). Results,
-items, and the arguments of calls and steps all use it.
+items, and the arguments of calls and steps all use it. All attempts of a task or a call use the
+same kind of fingerprint, even if the cluster version rises between them.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from threading import get_ident
 from types import FunctionType
-from typing import Any
+from typing import Any, Protocol, cast
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
@@ -19,10 +20,12 @@ from zray.errors import ZrayError
 from zray.protocol import outcome
 from zray.protocol.fields import COUNT_BOUND
 from zray.protocol.ids import is_external_process, owner_of, task_number_of
+from zray.protocol.specs import FINGERPRINTS
 from zray.refs import ObjectRef
 from zray.serialization import blob
 from zray.serialization.content_hash import ContentHasher, Hole, hash_of_atoms
-from zray.serialization.contents import form_of
+from zray.serialization.contents import Coverage, form_of
+from zray.serialization.fingerprint_kinds import COMPLETE_FINGERPRINTS, kind_in_use
 from zray.session.reference_counter import RefKey
 
 from . import current_task
@@ -34,22 +37,46 @@ a fixed position in the value."""
 _UNREADABLE = 1
 
 
+class _JournaledAttempt(Protocol):
+    def recorded_kind(self) -> int | None: ...
+
+
 class Fingerprints:
-    """Computes the fingerprints of one worker. None of them is zero."""
+    """Computes the fingerprints of one worker. None of them is zero.
 
-    def __init__(self, runtime: CoreWorker) -> None:
-        self.runtime = runtime
+    Args:
+        kind_of_task: returns the TaskSpec.comparison of the running task, or None outside a task.
+    """
 
-    def of(self, value: Any, *, opaque: Collection[int] = ()) -> int:
+    def __init__(
+        self, runtime: CoreWorker, kind_of_task: Callable[[], int | None] = lambda: None
+    ) -> None:
+        self.runtime, self._kind_of_task = runtime, kind_of_task
+
+    @property
+    def kind(self) -> int:
+        """The kind of fingerprint of the running task or call, which its first attempt has set."""
+        origins = running_origins()
+        if origins.kind is None:
+            recorder = self.runtime.hooks.recorder
+            attempt = cast("_JournaledAttempt | None", recorder and recorder.attempt())
+            first = self._kind_of_task() if attempt is None else attempt.recorded_kind()
+            origins.kind = kind_in_use() if first is None or first < FINGERPRINTS else first
+        return origins.kind
+
+    def of(self, value: Any, kind: int | None = None, *, opaque: Collection[int] = ()) -> int:
         """Return the fingerprint of a value.
 
         Args:
+            kind: the kind of the fingerprint. The default is the newest that the cluster allows.
             opaque: the id() of each object that counts only by its class, as a lock does. With
                 any, so do the clients of libraries.
         """
         if (checksum := hash_of_atoms(value)) is None:
             inputs: list[RefKey] = []
-            checksum = ContentHasher(partial(self._of_handle, inputs), opaque).hash(value)
+            of_handle = partial(self._of_handle, inputs)
+            coverage = coverage_of(kind or kind_in_use())
+            checksum = ContentHasher(of_handle, opaque, coverage=coverage).hash(value)
             if inputs:
                 self.runtime.hooks.on_unreplayable()  # The references of a replay have no origins.
         return checksum % COUNT_BOUND or 1
@@ -58,7 +85,7 @@ class Fingerprints:
         """Return the fingerprint of a value without its references, their marks, and those."""
         if (checksum := hash_of_atoms(value)) is not None:
             return checksum, [], []
-        hasher = ContentHasher(self._hole_of)
+        hasher = ContentHasher(self._hole_of, coverage=coverage_of(self.kind))
         checksum, holes = hasher.hash(value), hasher.holes
         marks = [each.rank or (None if each.is_in_set else each.value.id) for each in holes]
         return checksum, marks, [each.value for each in holes]
@@ -134,7 +161,7 @@ class Fingerprints:
             is_encoded = args and isinstance(args[0], Arguments)
             values = args[0].plain if is_encoded else (args, kwargs) if kwargs else args
             if type(callee) is FunctionType:  # It usually reduces to its name.
-                callee = form_of(FunctionType, False)(callee)
+                callee = form_of(FunctionType, coverage_of(self.kind))(callee)
             checksum = extended(self._hash(callee, inputs), self._hash(values, inputs))
             origins.add(number, Origin(checksum, inputs, may_differ=True))
             for key in inputs:
@@ -169,7 +196,10 @@ class Fingerprints:
     # -- References and handles ------------------------------------------------------------------
 
     def _hash(self, value: Any, inputs: list[RefKey]) -> int:
-        return hash_of_atoms(value) or ContentHasher(partial(self._of_handle, inputs)).hash(value)
+        if checksum := hash_of_atoms(value):
+            return checksum
+        of_handle = partial(self._of_handle, inputs)
+        return ContentHasher(of_handle, coverage=coverage_of(self.kind)).hash(value)
 
     def _hole_of(self, handle: Any) -> Any:
         if type(handle) is not ObjectRef:
@@ -205,12 +235,17 @@ class Fingerprints:
         return None, handle._key, name
 
 
-def of_request(arguments: Any) -> int:
+def coverage_of(kind: int) -> Coverage:
+    return Coverage.COMPLETE if kind >= COMPLETE_FINGERPRINTS else Coverage.LEGACY
+
+
+def of_request(arguments: Any, kind: int) -> int:
     """Return the fingerprint of a request's arguments, in which a reference counts by its id.
 
     The caller that repeats a request may be any process, so no origin stands for a reference.
     """
-    checksum = hash_of_atoms(arguments) or ContentHasher(_identity_of).hash(arguments)
+    if (checksum := hash_of_atoms(arguments)) is None:
+        checksum = ContentHasher(_identity_of, coverage=coverage_of(kind)).hash(arguments)
     return checksum % COUNT_BOUND or 1
 
 

@@ -75,7 +75,8 @@ class ItemSender:
             if call is not None:
                 result = (call.items or values).make_outcome(value, client, item, call.method)
                 if self._is_compared:
-                    self._checksum = extended(before, values.fingerprints.of(value))
+                    of_item = values.fingerprints.of(value, values.fingerprints.kind)
+                    self._checksum = extended(before, of_item)
             elif self._is_compared:
                 result, of_item = values.make_item(value, client, item)
                 self._checksum = extended(before, of_item)

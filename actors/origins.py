@@ -39,6 +39,8 @@ class Origins:
         """Whether its results are compared, so that it needs origins even without a journal."""
         self.is_followed = False
         """Whether it needs them, because it may pass references to a journaled actor."""
+        self.kind: int | None = None
+        """The kind of its fingerprints. It is None until the first one needs it."""
         self._by_task: dict[int, Origin] = {}
         self.observed: dict[RefKey, bool] = {}
         """True for a reference that it has read, and False for an input of such a reference."""

@@ -116,8 +116,11 @@ class ValueIO:
         """The bytes that each caller accepts eagerly from each function (eager_results.py)."""
         self.stored_bytes: dict[tuple[bytes, int], int] = {}
         """The size in the store of each result for which a caller has put an entry here."""
-        self.fingerprints = Fingerprints(runtime)
+        self.fingerprints = Fingerprints(runtime, self._kind_of_task)
         self._serials = itertools.count()
+
+    def _kind_of_task(self) -> int | None:
+        return None if self.work is None else self.work.task_class.comparison
 
     def load_arguments(
         self, data: bytes, writable: bool = False

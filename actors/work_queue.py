@@ -50,6 +50,7 @@ class LoadedTaskClass:
     __slots__ = (
         "backlog",
         "captured_group",
+        "comparison",
         "function",
         "function_id",
         "group",
@@ -81,7 +82,8 @@ class LoadedTaskClass:
         self.returns = spec.returns
         self.runs_once = spec.max_retries == 0
         """Its tasks run at most once."""
-        self.is_compared = not self.runs_once and spec.comparison == FINGERPRINTS
+        self.comparison = spec.comparison
+        self.is_compared = not self.runs_once and spec.comparison >= FINGERPRINTS
         """Its results need checksums, for the comparison with those of another attempt."""
         self.speculates = spec.speculate
         """A task may also run on another worker, and only one attempt delivers an outcome."""

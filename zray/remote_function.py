@@ -36,6 +36,7 @@ from zray.refs import ObjectRef
 from zray.serialization import snapshots
 from zray.serialization.annotations import signature_of
 from zray.serialization.containers import MAPPINGS
+from zray.serialization.fingerprint_kinds import kind_in_use
 from zray.serialization.reducers import dump_by_value
 from zray.session.batches import TaskClass
 
@@ -530,7 +531,7 @@ class RemoteFunction(CalledWithOptions):
             speculate=options.speculate,
             auto_resources=options.auto_resources,
             has_task_names=self._has_names,
-            comparison=specs.ANY_ATTEMPT if options.any_attempt else specs.FINGERPRINTS,
+            comparison=specs.ANY_ATTEMPT if options.any_attempt else kind_in_use(),
         )
         return code.classes.get(runtime, spec)
 

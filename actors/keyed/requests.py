@@ -12,8 +12,10 @@ from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.method_names import client_of
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.specs import FINGERPRINTS
 from zray.serialization import bindings
 from zray.serialization.exceptions import decode_chain
+from zray.serialization.fingerprint_kinds import kind_in_use
 
 from ..fingerprints import of_request
 from ..recovery.step_outcomes import encode_error
@@ -29,6 +31,11 @@ class _Row(NamedTuple):
     """That of the arguments."""
     has_raised: bool
     outcome: bytes
+    kind: int = FINGERPRINTS
+    """The kind of the fingerprint. A row from before cluster version 8 lacks this field."""
+
+    def packed(self) -> bytes:
+        return packb(self[:-1] if self.kind == FINGERPRINTS else self)
 
 
 class Requests:
@@ -43,19 +50,23 @@ class Requests:
     ) -> Any:
         """Return or raise the stored outcome, or else run the method and keep its outcome."""
         row, name = _row_of(turn), turn.target.name
-        fingerprint = of_request((args, kwargs) if kwargs else args)
+        arguments = (args, kwargs) if kwargs else args
         if (stored := self._store.read(row)) is not None:
+            first = _Row(*unpackb(stored))
+            fingerprint = of_request(arguments, first.kind)
             turn.is_answered = True
-            return self._repeat(turn, row, _Row(*unpackb(stored)), fingerprint)
+            return self._repeat(turn, row, first, fingerprint)
+        fingerprint = of_request(arguments, kind := kind_in_use())
         try:
             value = method(*args, **kwargs)
             encoded = self._store.codec.dump_item(value)
         except BaseException as error:
             outcome = encode_error(_outcome_of(turn, error))
-            turn.answer = Answer(row, packb(_Row(name, fingerprint, True, outcome)), ())
+            turn.answer = Answer(row, _Row(name, fingerprint, True, outcome, kind).packed(), ())
             raise
         outcome = b"".join(encoded.parts)
-        turn.answer = Answer(row, packb(_Row(name, fingerprint, False, outcome)), encoded.refs)
+        packed = _Row(name, fingerprint, False, outcome, kind).packed()
+        turn.answer = Answer(row, packed, encoded.refs)
         return value
 
     def _repeat(self, turn: Turn, row: bytes, first: _Row, fingerprint: int) -> Any:

@@ -163,6 +163,12 @@ class AttemptLog:
     def noted_earlier(self, label: str) -> Any:
         return None if self.current is None else self.current.first_of(label)
 
+    def recorded_kind(self) -> int | None:
+        """Return the kind of fingerprint of the running call's recorded outputs or steps."""
+        if (attempts := self.current) is None:
+            return None
+        return attempts.kind_of_checksums() or attempts.kind_of_steps()
+
     def _is_own_thread(self) -> bool:
         execution = self.call.execution
         return execution is not None and execution.thread == get_ident()

@@ -30,7 +30,7 @@ from ..actor_call import ActorCall
 from ..fingerprints import Mark
 from .idempotency_keys import origin_of
 from .step_table import SEQUENCE as _STEPS
-from .step_table import StepTable
+from .step_table import Start, StepTable, kind_of_format
 
 POISON_CRASHES = 3
 """A call that has killed this many incarnations does not run again."""
@@ -351,6 +351,11 @@ class Attempts:
                     return _item_of(entries[0]).kind
                 return SentCall(*entries[0]).kind if len(entries[0]) > 2 else OLD_CHECKSUMS
         return None
+
+    def kind_of_steps(self) -> int | None:
+        """Return the kind of fingerprint of the recorded steps, or None if there are none."""
+        entries = self._sequences.get(_STEPS)
+        return kind_of_format(Start(*entries[0]).format) if entries else None
 
     def earlier_marks(self, target: bytes, position: int) -> Sequence[Mark]:
         return self._earlier[target].marks.get(position, ())

@@ -9,7 +9,7 @@ from threading import get_ident
 from typing import Any
 
 from zray.compat import legacy_outputs
-from zray.protocol.specs import FINGERPRINTS
+from zray.protocol.specs import OLD_CHECKSUMS
 from zray.refs import ObjectRef
 from zray.session.reference_counter import RefKey
 
@@ -28,18 +28,18 @@ class OutputChecksums:
         self._fingerprints, self._attempts = fingerprints, attempts
         self._first_number, self._thread = first_number, get_ident()
         recorded = attempts.kind_of_checksums()
-        self._kind = FINGERPRINTS if recorded is None else recorded
+        self._kind = fingerprints.kind if recorded is None else recorded
         self._passed: PassedRefs | None = None
 
     def of_item(self, value: Any) -> tuple[SentItem, Refs]:
         """Return the checksums of a value, and the references that on_passed() needs."""
-        if self._kind != FINGERPRINTS:
+        if self._kind == OLD_CHECKSUMS:
             return SentItem(legacy_outputs.checksum_of_output(value)), ()
         checksum, marks, refs = self._fingerprints.split(value)
-        return SentItem(checksum, marks, FINGERPRINTS), refs
+        return SentItem(checksum, marks, self._kind), refs
 
     def of_call(self, arguments: Any, target: bytes) -> tuple[SentItem, Refs]:
-        if self._kind == FINGERPRINTS or self._attempts.has_old_checksums(target):
+        if self._kind != OLD_CHECKSUMS or self._attempts.has_old_checksums(target):
             return self.of_item(arguments)
         return SentItem(*legacy_outputs.checksum_of_call(arguments, _old_mark_of)), ()
 

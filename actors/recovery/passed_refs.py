@@ -30,8 +30,9 @@ _UNKNOWN = (
     "runs again, and reads a reference that its earlier attempt had passed on while it was pending."
     " If that value may differ, its receiver may have the first one: compute it in zray.step()"
 )
-_of_older = WeakKeyDictionary[ObjectRef[Any], int]()
-"""The fingerprints of the state's own references, such as weights that each call passes."""
+_of_older = WeakKeyDictionary[ObjectRef[Any], dict[int, int]]()
+"""The fingerprints of the state's own references, such as weights that each call passes. Each
+has one for each kind of fingerprint."""
 
 
 class PassedValue(NamedTuple):
@@ -101,9 +102,10 @@ class PassedRefs:
             return
         self._names[key], result = _PREFIX + ref.hex(), self._runtime.results.get(key)
         if type(key) is int and result is not None and result[0] != outcome.REMOTE:
-            if ref not in _of_older:
-                _of_older[ref] = self._fingerprints.of_value(key) or 0
-            self._attempts.add_value(self._names[key], PassedValue(_of_older[ref], is_own=True))
+            known, kind = _of_older.setdefault(ref, {}), self._fingerprints.kind
+            if kind not in known:
+                known[kind] = self._fingerprints.of_value(key) or 0
+            self._attempts.add_value(self._names[key], PassedValue(known[kind], is_own=True))
         else:
             self._unrecorded[key] = None
 

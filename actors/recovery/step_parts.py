@@ -24,6 +24,7 @@ from zray.serialization.aliasing import Layout, layout_of, view_of
 from zray.serialization.blob import PLAIN
 from zray.serialization.containers import CONTAINERS, IMMUTABLE, SEQUENCES, SETS
 from zray.serialization.content_hash import ContentHasher
+from zray.serialization.contents import Coverage
 from zray.serialization.instance_state import EncodedState, StateCodec
 from zray.serialization.start_hook import attributes_of
 from zray.stored_collections import Cell, StoredCollection
@@ -312,8 +313,9 @@ def _members(kind: int, collection: Any) -> Collection[Any]:
     return members
 
 
-def _hash(value: Any, actor: Any) -> int:
-    return ContentHasher(lambda _handle: None, {id(actor)}).hash(value)
+def _hash(value: Any, actor: Any, coverage: Coverage = Coverage.LEGACY) -> int:
+    """Hash a shared part, or a key on its path. The fields that == ignores never identify a key."""
+    return ContentHasher(lambda _handle: None, {id(actor)}, coverage=coverage).hash(value)
 
 
 class Search:
@@ -400,7 +402,11 @@ class Search:
 
 
 def dump_shared(
-    value: Any, search: Search, codec: StateCodec, is_client: Callable[[Any], bool]
+    value: Any,
+    search: Search,
+    codec: StateCodec,
+    is_client: Callable[[Any], bool],
+    coverage: Coverage,
 ) -> tuple[EncodedState, bytes, list[list[Any]]]:
     """Return the pickle of a value without its shared parts, the links to those, and the parts."""
     roots, found, ids = search.roots, search.found(), dict[int, tuple[int, int]]()
@@ -423,7 +429,7 @@ def dump_shared(
     optional = parts[_OPTIONAL][:]
     copies = b"".join(codec.dumps(optional, persistent_id=required_id_of).parts if optional else ())
     groups = [
-        _Group(links[at], _hash(parts[at], roots[""]), data)
+        _Group(links[at], _hash(parts[at], roots[""], coverage), data)
         for at, data in ((_REQUIRED, b""), (_OPTIONAL, copies))
     ]
     return encoded, packb(groups) if ids else b"", [*parts]
@@ -432,7 +438,8 @@ def dump_shared(
 class Resolver:
     """Finds the objects of a repeat that stand for the shared parts of one outcome."""
 
-    def __init__(self, links: bytes) -> None:
+    def __init__(self, links: bytes, coverage: Coverage) -> None:
+        self._coverage = coverage
         self._groups = [_Group(*each) for each in unpackb(links)]
         self.parts: list[list[Any] | None] = [None, None]
         """Those of each group, once a look has found them all."""
@@ -448,7 +455,7 @@ class Resolver:
             links = [_Link(*each) for each in group.links]
             ends = [self._follow(each, roots, tables) for each in links]
             parts = [*map(_part_at, ends, links)]
-            if _hash(parts, roots[""]) == group.checksum:
+            if _hash(parts, roots[""], self._coverage) == group.checksum:
                 self._is_ambiguous |= any(map(is_not, self._ends[at], ends))
                 self.parts[at], self._ends[at] = parts, ends
             elif at == _OPTIONAL:  # A part of the state that is there must be the same.

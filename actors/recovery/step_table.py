@@ -7,7 +7,9 @@ of the earlier one with the same fingerprint and objects, and so gets its id and
 A generator has an OPENED entry and one entry for each item between those two. Its items count only
 with its End, so a step that runs again first discards them with a RETRIED entry.
 
-A stored entry of format 1, from before cluster version 7, ends before its field `format`.
+A stored entry of format 1, from before cluster version 7, ends before its field `format`. Format 3
+has the fields of format 2, and the hashes of cluster version 8. A call keeps the kind of hash with
+which it has begun.
 """
 
 from collections import defaultdict, deque
@@ -15,12 +17,25 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, product
 from typing import Any, NamedTuple
 
+from zray.protocol.specs import FINGERPRINTS
+from zray.serialization.fingerprint_kinds import COMPLETE_FINGERPRINTS
+
 SEQUENCE = "steps of format 1"
-FORMAT = 2
-"""The format of new entries."""
+FORMAT = 3
+"""The format of entries with COMPLETE_FINGERPRINTS."""
 STARTED, RETURNED, RAISED, CANCELLED, RETRIED, OPENED, YIELDED, CLOSED, WITHDRAWN = range(9)
 """The kinds of entries. After CANCELLED, RETRIED and CLOSED, a step has no outcome. The last four
 are those of a generator, and need format 2. WITHDRAWN removes an item that the method never got."""
+
+
+def format_of_kind(kind: int) -> int:
+    """Return the format of new entries whose hashes are of this kind of fingerprint."""
+    return FORMAT if kind == COMPLETE_FINGERPRINTS else 2
+
+
+def kind_of_format(entry_format: int) -> int:
+    """Return the kind of fingerprint that the hashes in an entry of this format have."""
+    return COMPLETE_FINGERPRINTS if entry_format >= FORMAT else FINGERPRINTS
 
 
 class Description(NamedTuple):
@@ -173,7 +188,7 @@ class StepTable:
             and not outer
             and (due := self._first_unmatched(None, branch, 0)) is not None
         ):
-            how = "with other arguments" if due.name == name else f"in place of {due.name}"
+            how = "with other arguments or code" if due.name == name else f"in place of {due.name}"
             return f"taken the step {name} {how}"
         position = len(self.starts) + 1
         start = self.starts[position] = step._replace(position=position)

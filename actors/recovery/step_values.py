@@ -11,6 +11,7 @@ from enum import Enum
 from functools import cached_property, lru_cache, partial
 from itertools import filterfalse, islice
 from numbers import Number
+from operator import attrgetter, itemgetter, methodcaller
 from pathlib import PurePath
 from re import Pattern
 from types import (
@@ -39,10 +40,11 @@ from zray.serialization.containers import CONTAINERS, MAPPINGS, SETS, values_in
 from zray.serialization.content_hash import hash_of_atoms
 from zray.serialization.instance_state import StateCodec
 from zray.serialization.lazy_imports import resolve_imports
+from zray.serialization.snapshots import is_by_reference
 from zray.serialization.start_hook import attributes_of
 from zray.stored_collections import StoredCollection
 
-from ..methods.references import is_users_module, reachable
+from ..methods.references import is_users_module, namespace_of, reachable
 from .attempts import Attempts
 
 _FUNCTIONS = (FunctionType, MethodType, BuiltinFunctionType, partial)
@@ -94,12 +96,63 @@ def inputs_of(
         arguments = (*function.args, *map(function.keywords.get, names))
         return [*inputs_of(function.func, enclosing, is_input), ",".join(names), *expand(arguments)]
     if isinstance(function, FunctionType):
-        cells = (each for each in function.__closure__ or () if each != CellType())
-        captured = [each.cell_contents for each in cells]
-        captured += (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
+        captured = _captured_by(function)
     else:
         captured = [getattr(function, "__self__", function)]
     return [name_of_step(function), *expand(filter(is_input or is_value, captured))]
+
+
+def _captured_by(function: FunctionType) -> list[Any]:
+    """Return the values of a function's closure, and its defaults."""
+    cells = [each.cell_contents for each in function.__closure__ or () if each != CellType()]
+    return [*cells, *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+
+
+def code_of(call: Callable[[], Any]) -> list[Any]:
+    """Return what tells the code of a step from other code of the same name.
+
+    The result covers the step's function, and the callables and modules that it takes or captures.
+    """
+    identities, queue, seen = list[Any](), list[Any]([call]), set[int]()
+    for each in queue:
+        if (callable(each) or type(each) is ModuleType) and id(each) not in seen:
+            seen.add(id(each))
+            identity, parts = _identity_of(each)
+            identities.append(identity)
+            queue += parts
+    return identities
+
+
+def _identity_of(callee: Any) -> tuple[Any, Iterable[Any]]:
+    """Return the name or the code that identifies a callable, and the values that it holds."""
+    kind = type(callee)
+    if issubclass(kind, partial):
+        return None, (callee.func, *callee.args, *map(callee.keywords.get, sorted(callee.keywords)))
+    if kind is FunctionType:
+        code = callee.__code__
+        body = () if is_by_reference(callee) else (code, code.co_freevars)
+        return (callee.__module__, callee.__qualname__, *body), _captured_by(callee)
+    if kind is MethodType:
+        if place := _place_of(callee):
+            return place, [callee.__self__]
+        return inputs_of(callee.__func__), [callee.__self__, callee.__func__]
+    if kind in (attrgetter, itemgetter, methodcaller, ModuleType):
+        return callee, ()
+    named: Any = callee if issubclass(kind, (type, BuiltinFunctionType)) else kind
+    return (named.__module__, named.__qualname__), [namespace_of(callee).get("__wrapped__")]
+
+
+def _place_of(method: MethodType) -> tuple[str, ...]:
+    """Return the class that defines a method, and the attribute, or () if no class has it.
+
+    The function's own name does not serve, because a decorator or a factory gives many the same.
+    """
+    owner, function = method.__self__, method.__func__
+    for base in (owner if issubclass(type(owner), type) else type(owner)).__mro__:
+        for name, each in vars(base).items():
+            if (each.__func__ if type(each) is classmethod else each) is function:
+                return base.__module__, base.__qualname__, name
+    return ()
 
 
 def is_value(value: Any) -> bool:

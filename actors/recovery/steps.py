@@ -26,12 +26,14 @@ from zray.client.task_context import RunningStep
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.packing import packb
 from zray.serialization.blob import PLAIN
+from zray.serialization.fingerprint_kinds import COMPLETE_FINGERPRINTS
 from zray.serialization.instance_state import EncodedState
 from zray.serialization.start_hook import attributes_of
 from zray.steps import inside, is_generator, run_unrecorded
 
 from .. import current_task
 from ..execution_context import ExecutionContext
+from ..fingerprints import coverage_of
 from ..method_warnings import warn_once
 from .attempt_log import AttemptLog
 from .recorded_clocks import monotonic as _now
@@ -58,7 +60,6 @@ from .step_parts import (
 from .step_table import (
     CANCELLED,
     CLOSED,
-    FORMAT,
     OPENED,
     RAISED,
     RETRIED,
@@ -68,8 +69,9 @@ from .step_table import (
     YIELDED,
     End,
     Start,
+    format_of_kind,
 )
-from .step_values import ChangeWatch, State, inputs_of, name_of_step, roots_of
+from .step_values import ChangeWatch, State, code_of, inputs_of, name_of_step, roots_of
 
 _SETTLE_ITERATIONS = 10
 """The iterations of the loop in which one repeated outcome reaches its waiters before the next."""
@@ -111,6 +113,8 @@ class Steps(ABC):
         self._parent_id, self._call, self._label = parent_id, log.call, log.label
         self._execution = current_task.current()
         self._began_at = _now()
+        self._kind = self._attempts.kind_of_steps() or context.fingerprints.kind
+        self._format, self._coverage = format_of_kind(self._kind), coverage_of(self._kind)
         self._order = _CompletionOrder()
         self._failed: tuple[int, int] | None = None
         """The position of the latest step and the id() of its exception, if it has raised."""
@@ -203,7 +207,7 @@ class Steps(ABC):
         start, table = start or self._begin(call), self._attempts.steps
         end = table.ends.get(start.position)
         if end is not None and end.links:
-            resolver = Resolver(end.links)
+            resolver = Resolver(end.links, self._coverage)
             self._resolvers[end.position] = resolver, call
             with inside(_CODEC):
                 resolver.look(roots_of(self._state(), call))
@@ -251,14 +255,16 @@ class Steps(ABC):
         value, transient, _codec = self._state()
         attributes = attributes_of(value)
         resources = (value, *(each for name, each in attributes.items() if name in transient))
-        opaque = {*map(id, resources)}
-        fingerprint = self._context.fingerprints.of(inputs_of(call), opaque=opaque)
+        opaque, inputs = {*map(id, resources)}, inputs_of(call)
+        if self._kind == COMPLETE_FINGERPRINTS:
+            inputs.append(code_of(call))
+        fingerprint = self._context.fingerprints.of(inputs, self._kind, opaque=opaque)
         outer, table = current_task.step(), self._attempts.steps
         name, objects = name_of_step(call), self._objects.of(call)
         place = current_task.branch(), outer.position if outer else 0
         with inside(_CODEC):
             described = (*map(self._objects.describe, objects),)
-            step = Start(STARTED, 0, name, fingerprint, *place, FORMAT, described)
+            step = Start(STARTED, 0, name, fingerprint, *place, self._format, described)
             count = len(table.starts)
             start = table.begin(
                 step, partial(self._objects.may_stand_for, objects, table.is_strict)
@@ -302,7 +308,7 @@ class Steps(ABC):
         self._report_side_effect(start, step)
         generators = b"" if (after := self._dump_generators()) == before else after
         data, links, fields = outcome
-        ending = is_awaited, generators, step.side_effect, self._elapsed_s(), FORMAT
+        ending = is_awaited, generators, step.side_effect, self._elapsed_s(), self._format
         self._attempts.steps.add(End(kind, start.position, data, *ending, links, fields))
 
     def _repeat(self, start: Start, end: End, call: Callable[[], Any]) -> Any:
@@ -522,7 +528,8 @@ class Steps(ABC):
 
     def _dump_shared(self, run: Run, value: Any, search: Search) -> tuple[EncodedState, bytes]:
         codec = self._state().codec
-        encoded, links, parts = dump_shared(value, search, codec, self._objects.is_client)
+        is_client = self._objects.is_client
+        encoded, links, parts = dump_shared(value, search, codec, is_client, self._coverage)
         self._shared[run.start.position] = parts
         self._shared_counts.update(map(id, chain(*parts)))
         return encoded, links
@@ -535,7 +542,7 @@ class Steps(ABC):
                 other.look(roots_of(state, its_call))
         if not end.links:
             return decode_outcome(end, state.codec, None)
-        resolver = waiting[0] if waiting else Resolver(end.links)
+        resolver = waiting[0] if waiting else Resolver(end.links, self._coverage)
         resolver.look(roots := roots_of(state, call))
         if end.position in self._shared:
             resolver.prefer(self._shared[end.position], roots)

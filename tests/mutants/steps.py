@@ -111,7 +111,7 @@ STEPS = (
     Fault(
         "steps: a repeat takes an unequal object for a shared part",
         "actors/recovery/step_parts.py",
-        'if _hash(parts, roots[""]) == group.checksum:',
+        'if _hash(parts, roots[""], self._coverage) == group.checksum:',
         "if True:",
         "tests/cluster/test_step_outcomes.py -k unequal",
     ),

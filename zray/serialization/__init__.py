@@ -16,6 +16,7 @@ Values:
     plain_values.py       results for a gateway, without the application's classes
     content_hash.py       hashes a value's content, alike in every process
     contents.py           reduces an object to the content that is hashed
+    fingerprint_kinds.py  selects the kind of that hash by the cluster version
     lenient_checksum.py   the checksum of a replayed result, which skips the objects of libraries
     routing_keys.py       the keys of KeyedActors and groups, as the same bytes in every process
 

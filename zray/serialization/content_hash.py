@@ -29,7 +29,7 @@ from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol import knobs
 
 from .containers import SETS
-from .contents import ATOMS, Form, form_of, is_client, pickled_content
+from .contents import ATOMS, Coverage, Form, form_of, is_client, pickled_content
 from .reducers import reducers_of_refs
 
 _GROWTH_MAX = knobs.tunes(32)
@@ -89,13 +89,20 @@ class ContentHasher:
         opaque: the id() of each object that counts only by its class. Atoms always count. With
             any, the clients of libraries are opaque too.
         is_strict: the order of dicts and the memory layout of arrays and frames count, which saves
-            sorting and copying. So do by-value code, and the fields that == ignores.
+            sorting and copying. So does by-value code.
+        coverage: the parts of objects that count, unless the hash is strict.
     """
 
     def __init__(
-        self, of_handle: Form, opaque: Collection[int] = (), *, is_strict: bool = False
+        self,
+        of_handle: Form,
+        opaque: Collection[int] = (),
+        *,
+        is_strict: bool = False,
+        coverage: Coverage = Coverage.COMPLETE,
     ) -> None:
         self._of_handle, self.opaque, self.is_strict = of_handle, opaque, is_strict
+        self.coverage = Coverage.STRICT if is_strict else coverage
         self.holes: list[Hole] = []
         """The holes that of_handle() has returned, in the same order for equal values."""
         self._contents: dict[int, Any] = {}
@@ -145,7 +152,7 @@ class ContentHasher:
             return self._of_set
         if self.opaque and is_client(kind):
             return lambda _value: None
-        return self._of_handle if kind in reducers_of_refs else form_of(kind, self.is_strict)
+        return self._of_handle if kind in reducers_of_refs else form_of(kind, self.coverage)
 
     def content(self, value: Any) -> Any:
         """Reduce an object once, so that each walk finds the same parts in it."""

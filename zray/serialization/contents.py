@@ -10,7 +10,7 @@ import pickle
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
-from enum import Enum
+from enum import Enum, auto
 from functools import cache, cached_property, lru_cache, partial
 from io import IOBase, TextIOWrapper
 from operator import attrgetter, methodcaller
@@ -46,13 +46,28 @@ _WIDE = 16
 _reduce, _state = methodcaller("__reduce_ex__", 5), methodcaller("__getstate__")
 
 
-def form_of(kind: type, is_strict: bool) -> Form:
+class Coverage(Enum):
+    """The parts of an object that count as its content."""
+
+    LEGACY = auto()
+    """As COMPLETE, but without the dataclass fields with compare=False, and without the code of
+    local functions other than lambdas. Hashes from before cluster version 8 have this coverage."""
+    COMPLETE = auto()
+    """All that pickle would send, except the cached properties of dataclasses and libraries."""
+    UNCACHED = auto()
+    """As COMPLETE, but without any cached property."""
+    STRICT = auto()
+    """All that pickle would send, with by-value code and the memory layout of arrays and frames."""
+
+
+def form_of(kind: type, coverage: Coverage) -> Form:
     """Return the function that returns the content of an instance."""
-    return _form_of(kind, is_strict, reducers.custom_reducers.get(kind))
+    return _form_of(kind, coverage, reducers.custom_reducers.get(kind))
 
 
 @lru_cache(maxsize=knobs.memoized(256))
-def _form_of(kind: Any, is_strict: bool, custom: Form | None) -> Form:
+def _form_of(kind: Any, coverage: Coverage, custom: Form | None) -> Form:
+    is_strict = coverage is Coverage.STRICT
     if kind is _class("numpy", "ndarray"):
         return _of_strided_array if is_strict else _of_array
     if is_strict and kind is _class("pandas", "DataFrame"):
@@ -61,21 +76,21 @@ def _form_of(kind: Any, is_strict: bool, custom: Form | None) -> Form:
         if issubclass(kind, _class(module, name)):
             return form
     if kind is FunctionType:
-        return partial(_of_function, is_strict=is_strict)
+        return partial(_of_function, coverage=coverage)
     if issubclass(kind, type):
         return _of_class if is_strict else attrgetter("__name__")
     if custom is None:
         for base, form in _STANDARD_FORMS:
             if issubclass(kind, base):
                 return form
-    return _form_of_instance(kind, is_strict, custom)
+    return _form_of_instance(kind, coverage, custom)
 
 
-def _form_of_instance(kind: Any, is_strict: bool, custom: Form | None) -> Form:
+def _form_of_instance(kind: Any, coverage: Coverage, custom: Form | None) -> Form:
     """Return the class's reducer, or a shortcut if pickle would only send the attributes."""
     reduce = custom or reducers.by_value_pickler().dispatch_table.get(kind)
-    ignored = _ignored_attributes(kind, is_strict)
-    if reduce is None and not (is_strict and "<locals>" in kind.__qualname__):
+    ignored = _ignored_attributes(kind, coverage)
+    if reduce is None and not (coverage is Coverage.STRICT and "<locals>" in kind.__qualname__):
         has_hooks = any(vars(base).get(x) for base in kind.__mro__[:-1] for x in _PICKLE_HOOKS)
         if kind.__new__ is object.__new__ and kind.__dictoffset__ and not has_hooks:
             return (lambda value: _without(ignored, vars(value))) if ignored else vars
@@ -101,14 +116,17 @@ def _class(module: str, name: str) -> Any:
     return getattr(sys.modules.get(module), name, ())
 
 
-def _ignored_attributes(kind: Any, is_strict: bool) -> set[str]:
-    """Return the fields that == ignores, and the cached properties of dataclasses and libraries."""
+def _ignored_attributes(kind: Any, coverage: Coverage) -> set[str]:
+    """Return the names of the fields and cached properties that a coverage leaves out."""
+    is_strict = coverage is Coverage.STRICT
     fields = () if is_strict else getattr(kind, "__dataclass_fields__", {}).values()
-    return {each.name for each in fields if not each.compare} | {
+    uncompared = {each.name for each in fields if coverage is Coverage.LEGACY and not each.compare}
+    ignores_all = fields or coverage is Coverage.UNCACHED
+    return uncompared | {
         name
         for base in kind.__mro__
         for name, member in vars(base).items()
-        if type(member) is cached_property and (fields or not is_users_class(base))
+        if type(member) is cached_property and (ignores_all or not is_users_class(base))
     }
 
 
@@ -146,15 +164,17 @@ def _of_class(cls: type) -> Any:
     return cls.__name__, [each for each in attributes if type(each[1]) in (FunctionType, *ATOMS)]
 
 
-def _of_function(function: Any, *, is_strict: bool) -> Any:
+def _of_function(function: Any, *, coverage: Coverage) -> Any:
     """Return the name of a function, and the values that the program has bound to it."""
     name, code = f"{function.__module__}.{function.__qualname__}", function.__code__
+    is_strict = coverage is Coverage.STRICT
     if not (is_strict or "<" in code.co_qualname) or is_by_reference(function):
         return name
     cells = [each.cell_contents for each in function.__closure__ or () if each != CellType()]
     bound = name, function.__defaults__, function.__kwdefaults__, cells
-    if not is_strict:  # Only its code tells a lambda from its neighbours.
-        return *bound, code if code.co_name == "<lambda>" else None
+    if not is_strict:  # Only the code tells apart the local functions of one name.
+        has_code = coverage is not Coverage.LEGACY or code.co_name == "<lambda>"
+        return *bound, code if has_code else None
     resolve_globals(function.__globals__, code.co_names)
     used, array = map(function.__globals__.get, code.co_names), _class("numpy", "ndarray")
     return *bound, code, vars(function), [x for x in used if type(x) in ATOMS or type(x) is array]

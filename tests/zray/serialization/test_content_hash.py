@@ -306,6 +306,7 @@ def test_the_strides_of_arrays_and_tensors_do_not_count():
 SCRIPT = """
 import dataclasses, time, numpy
 from zray.serialization.content_hash import ContentHasher
+from zray.serialization.contents import Coverage
 
 @dataclasses.dataclass(frozen=True)
 class Order:
@@ -322,7 +323,8 @@ words = {*"abcdefgh"}
 value = [words, dict.fromkeys(words), {Order(x): 1 for x in words}, fee, Order, numpy.ones(2)]
 cycle = [value]
 cycle.append(cycle)
-print(*(ContentHasher(None).hash(each) for each in (value, [value] * 300, cycle)))
+values = value, [value] * 300, cycle
+print(*(ContentHasher(None, coverage=Coverage.LEGACY).hash(each) for each in values))
 """
 STORED = "18028548467166976876 11979906954063855157 2758653752633855539"
 """Journals have these hashes. A change needs a new kind of checksum."""
