@@ -76,7 +76,10 @@ class Fingerprints:
             inputs: list[RefKey] = []
             of_handle = partial(self._of_handle, inputs)
             coverage = coverage_of(kind or kind_in_use())
-            checksum = ContentHasher(of_handle, opaque, coverage=coverage).hash(value)
+            # Only a step has opaque objects, and nothing has pickled its inputs.
+            restores = bool(opaque) and coverage is not Coverage.LEGACY
+            hasher = ContentHasher(of_handle, opaque, coverage=coverage, restores=restores)
+            checksum = hasher.hash(value)
             if inputs:
                 self.runtime.hooks.on_unreplayable()  # The references of a replay have no origins.
         return checksum % COUNT_BOUND or 1

@@ -21,8 +21,9 @@ from zray.protocol.ids import owner_of
 from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX
 from zray.protocol.specs import DurableSpec, is_anonymous
 from zray.serialization.bindings import code_checksums
-from zray.serialization.module_sources import SCRIPT, source_of
+from zray.serialization.module_sources import CLASS_SOURCE, SCRIPT, is_users_class, source_of
 from zray.serialization.routing_keys import Key, hash_key, pack_key, unpack_key
+from zray.serialization.snapshots import is_by_reference
 
 _FIXED_OPTIONS = ("recovery", "checkpoint_every", "get_if_exists")
 _CLASS_OPTIONS = (
@@ -118,7 +119,8 @@ class KeyedActors:
         }
         if runtime.connection.role == "driver":
             found = [s for s in self._shards if owner_of(s._actor_id) != runtime.connection.process]
-            replies = map(wait_for_shard, [_ask(s, SHARD_CODE) for s in found])
+            replies = [*map(wait_for_shard, [_ask(s, SHARD_CODE) for s in found])]
+            changes.update(filter(None, (_other_module(cls, each) for each in replies)))
             for module, fingerprint in {pair for reply in replies for pair in reply.items()}:
                 is_relevant = module != SCRIPT or cls.__module__ == SCRIPT
                 own = source_of(module) if is_relevant else None
@@ -251,6 +253,23 @@ def find_keyed(name: str, namespace: str | None, counts: dict[bytes, int]) -> Ke
             return None
         found._shards.append(shard)
     return found
+
+
+def _other_module(cls: type, fingerprints: dict[str, bytes]) -> str:
+    """Describe the class of a shard if it is from another module than `cls`, or else return "".
+
+    Args:
+        fingerprints: the shard's reply to SHARD_CODE. The caller reports an edit of a file in it.
+    """
+    module, running = cls.__module__, fingerprints.get(CLASS_SOURCE)
+    if (own := source_of(module)) is None or not (module == SCRIPT or is_by_reference(cls)):
+        return ""
+    if running is None:  # A shard of release 0.6 does not say which of its files has the class.
+        is_same = own.fingerprint in fingerprints.values() or not is_users_class(cls)
+    else:  # The names do not count, because one file may run as a script and as a module.
+        is_same = own.fingerprint == running
+    is_edit = fingerprints.get(module, own.fingerprint) != own.fingerprint
+    return "" if is_same or is_edit else f"a class {cls.__name__} from another file than {own.path}"
 
 
 def _ask_count(shard: ActorHandle) -> Any:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.protocol import knobs
 from zray.serialization.content_hash import ContentHasher
+from zray.serialization.contents import Coverage
 from zray.stored_collections import Cell, StoredCollection, StoredDict, loading
 
 from .database import ITEM, slot_of
@@ -106,4 +107,4 @@ def bytes_of(cell: Cell) -> bytes:
 
 
 def _hash_of(item: Any) -> int:
-    return ContentHasher(lambda _handle: None).hash(item)
+    return ContentHasher(lambda _handle: None, coverage=Coverage.UNCACHED, restores=True).hash(item)

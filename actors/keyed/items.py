@@ -16,18 +16,17 @@ A read-only method may wait while its key commits. It reads a snapshot (undo_log
 
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from copy import copy
 from functools import lru_cache, partial
 from itertools import islice
-from types import BuiltinFunctionType, FunctionType, MethodType
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from zray import errors
 from zray.protocol import knobs
 from zray.serialization.aliasing import Layout, layout_of, overlapping
 from zray.serialization.blob import PLAIN
-from zray.serialization.containers import IMMUTABLE
 from zray.serialization.instance_state import EncodedState, Memo
 from zray.serialization.module_sources import is_users_class
 from zray.serialization.sentinels import named_objects
@@ -35,7 +34,7 @@ from zray.stored_collections import Cell, StoredCollection, saving
 
 from ..method_warnings import warn_once
 from ..recovery.step_parts import Held, held_elsewhere
-from ..recovery.step_values import is_atom
+from ..recovery.value_types import is_value
 from .database import ITEM
 from .deletions import Deletions
 from .item_reader import ItemReader, bytes_of
@@ -46,7 +45,6 @@ from .undo_log import UndoLog
 _ID_BYTES = 8
 _KEPT_WARNING = knobs.counts(100)
 """A key warns if more items than this stay in memory between its calls."""
-_FROZEN = (*IMMUTABLE, sentinel, FunctionType, BuiltinFunctionType, MethodType)
 _SCALARS = frozenset((str, bytes, tuple))
 _NOT_HELD = Held({}, {})
 (_UNSHARED,) = map(sys.getrefcount, {0: object()}.values())
@@ -270,8 +268,7 @@ def _are_flat_and_unshared(cells: dict[Cell, Any]) -> bool:
 def _mutable_parts(memo: Memo) -> dict[int, Any]:
     parts = {key: each for key, (_index, each) in memo.items() if type(each) not in _SCALARS}
     for key, each in [*parts.items()]:
-        is_mutable = _is_mutable_kind(type(each))
-        if is_mutable is False or (is_mutable is None and _is_singleton(each)):
+        if is_value(each) or _is_singleton(each):
             parts.pop(key, None)
             parts.pop(id(getattr(each, "__dict__", None)), None)
     return parts
@@ -303,24 +300,15 @@ def _has_unnamed_sentinel(memo: Memo, cls: type) -> bool:
 
 
 def _is_singleton(value: Any) -> bool:
-    """Return whether a pickle finds this object again, as it does a logger or a time zone."""
+    """Return whether a pickle finds a library's object again, as it does a logger."""
+    kind: Any = type(value)
     try:
-        return copy(value) is value
+        return _may_be_singleton(kind) and copy(value) is value
     except TypeError:  # Only the reducers of cloudpickle can handle it.
         return False
 
 
-def _is_mutable(kind: Any) -> bool | None:
-    """Return None for a library's object that may be a singleton."""
-    options = getattr(kind, "__dataclass_params__", None)
-    if is_atom(kind) or issubclass(kind, _FROZEN) or (options is not None and options.frozen):
-        return False
-    tensor = getattr(sys.modules.get("torch"), "Tensor", ())
-    if kind.__hash__ is None or is_users_class(kind) or issubclass(kind, tensor):
-        return True
-    # A hash by value proves nothing: a model of an ORM hashes by its primary key.
-    has_attributes = kind.__dictoffset__ or getattr(kind, "__slots__", ())
-    return None if has_attributes or kind.__hash__ is object.__hash__ else False
-
-
-_is_mutable_kind: Callable[[Any], bool | None] = lru_cache(knobs.memoized(256))(_is_mutable)
+@lru_cache(maxsize=knobs.memoized(256))
+def _may_be_singleton(kind: Any) -> bool:
+    is_tensor = issubclass(kind, getattr(sys.modules.get("torch"), "Tensor", ()))
+    return not (kind.__hash__ is None or kind is FunctionType or is_tensor or is_users_class(kind))

@@ -21,7 +21,9 @@ Files (P = pure state machine, S = does I/O):
     step_table.py          P  matches the steps of a call with those of its earlier attempts
     steps.py               S  runs those steps, and journals their outcomes
     step_generators.py     S  the generator through which a method gets the items of a step
-    step_values.py         P  the inputs of a step, and the check that it changes nothing
+    step_values.py         P  the inputs of a step, and the attributes that its code names
+    step_changes.py        P  notices that a step has changed its actor or its inputs
+    value_types.py         P  decides which objects are values, whose identity does not matter
     step_objects.py        P  tells apart the objects of steps with equal fingerprints
     step_outcomes.py       P  the stored result or exception of a step
     step_parts.py          P  finds the parts that an outcome shares with the state or the inputs

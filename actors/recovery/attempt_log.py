@@ -3,7 +3,7 @@
 import contextlib
 import sys
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from threading import get_ident
 from typing import Any
 
@@ -85,7 +85,7 @@ class AttemptLog:
         self._placed: tuple[bytes, SentCall, int] | None = None
         """The arguments of Attempts.on_submitted() for the call that is being submitted."""
 
-    def begin(self, call: ActorCall) -> errors.CallRecoveryError | None:
+    def begin(self, call: ActorCall) -> errors.ZrayError | None:
         """Start an attempt of a call, or return why it must not run."""
         self.call = call
         self.first_number = self.tasks.next_number
@@ -99,6 +99,8 @@ class AttemptLog:
         attempts.origin = origin_of_call(call) if self.has_caller else b""
         if attempts.crashes >= REFUSED:
             self.earlier.forgive(time.time())
+        if attempts.unsaved:
+            return self._unsaved_error(attempts)
         if attempts.refusal:
             return self.refusal_error(attempts)
         if attempts.crashes >= POISON_CRASHES:
@@ -343,6 +345,31 @@ class AttemptLog:
         attempts.unlogged.clear()  # No output depends on them, and a retry may need a new time.
         self._write(attempts)
         return attempts.failures
+
+    def on_unsaved(self, suspects: Sequence[ActorCall], reason: str) -> None:
+        """Record the calls after which the state cannot be pickled. Their callers resend them.
+
+        A single suspect then fails. Each of several runs again, and shares no checkpoint.
+        """
+        self.write_unlogged()
+        for call in suspects:
+            attempts = Attempts(call_id_of(call))
+            attempts.origin = origin_of_call(call)
+            if len(suspects) == 1:
+                attempts.fail_unsaved(reason)
+            self._write(attempts)
+
+    def _unsaved_error(self, attempts: Attempts) -> errors.SerializationError:
+        text = (
+            f"{self._instance.description} fails a call of {self.label}, and goes on from its last"
+            f" checkpoint, because after that call {attempts.unsaved}. Create such an attribute in"
+            " __zray_start__, and list it in __zray_transient__"
+        )
+        if outputs := attempts.standing_outputs():
+            text += f". What the call has sent stands: {outputs}"
+        else:  # A retried task may send another call with the same id.
+            del self.earlier[attempts.call_id]
+        return errors.SerializationError(text)
 
     def _poison_error(self, attempts: Attempts) -> errors.CallRecoveryError:
         return self._error(

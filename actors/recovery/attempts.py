@@ -48,6 +48,7 @@ LOST_RESULT = "the actor no longer has its result"
 _ITEMS = b""
 _REFUSAL, _EPOCH = "the refusal", "the epoch of the monotonic clock"
 _TASK = "the first task"
+_UNSAVED = "the reason for the rollback"
 HANDLES = "the handles in the arguments"
 NEW_CALL = "a new call"
 """Marks a record after which the id belongs to another call of a retried task."""
@@ -447,6 +448,14 @@ class Attempts:
 
     def refuse(self, difference: str) -> None:
         self._add(_REFUSAL, difference)
+
+    @property
+    def unsaved(self) -> str:
+        """The reason why the state after an earlier attempt could not be saved, or ""."""
+        return self.first_of(_UNSAVED) or ""
+
+    def fail_unsaved(self, reason: str) -> None:
+        self._add(_UNSAVED, reason)
 
     # -- The journal -----------------------------------------------------------------------------
 

@@ -8,6 +8,10 @@ actor keeps a *snapshot* in memory. The next snapshot or checkpoint usually repl
 gets it only if that call blocks, or writes a record, which a later checkpoint would supersede.
 A call that cannot block (blocking_analysis.py) needs no snapshot.
 
+If a call of a single actor with recovery="state" leaves a state that cannot be pickled, the actor
+*rolls back*: it restarts from its last checkpoint, and the next incarnation fails that call. If
+several calls share the checkpoint and none has a snapshot, they run again, each with its own.
+
 A checkpoint depends on earlier records: the deduplication table, code, archived objects and the
 ledger's rows. Writing this *preamble* each time would be wasteful for an actor that checkpoints on
 every call. So the journal's start moves, and the preamble is written again, only after enough stale
@@ -39,9 +43,11 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
+from .attempts import call_id_of
 from .blocking_advice import BlockingAdvice
 from .blocking_analysis import BlockingAnalysis
 from .commit_watchdog import CommitWatchdog
+from .commits import Position
 from .durability import abort_actor
 from .fencing import FencingToken
 from .last_checkpoint import SMALL_STATE_BYTES, LastCheckpoint, Outputs, identity_of
@@ -84,6 +90,7 @@ class _Snapshot(Struct, gc=False):
     tables: Tables
     call_count: int
     """The length of CallLog.unlogged at that time."""
+    position: Position
 
 
 class Checkpointer:
@@ -134,6 +141,9 @@ class Checkpointer:
         self._snapshot: _Snapshot | None = None
         self._allows_snapshots = False
         """Whether a snapshot can follow the last checkpoint."""
+        self._savable_calls = 0
+        """The number of interrupted calls since the checkpoint whose state could be pickled."""
+        self._has_rolled_back = False
         self._takes_snapshots = not parts.log.is_replayed and SHARD_CODE not in spec.methods
         if self._takes_snapshots:
             parts.log.journal.before_append = self.watchdog.commit_if_lent
@@ -154,6 +164,8 @@ class Checkpointer:
         self.watchdog.reclaim()
         commits, replica = self._commits, self._output_commit
         if not commits.is_dirty or self._log.interrupted:
+            if commits.is_dirty and self._takes_snapshots:
+                self._check_interrupted()
             if has_output and replica is not None and replica.has_outputs:
                 replica.await_journal()  # The output must not overtake the calls that wait there.
             return False  # The last of the interrupted calls commits.
@@ -161,6 +173,8 @@ class Checkpointer:
             self._send_ahead(ahead)
         started_at = _now()
         self.write()  # This releases the replies.
+        if self._has_rolled_back:
+            return False
         sync_s = 0.0 if self._durability is None else self._durability.journal.sync_s
         commits.commit_s = _now() - started_at + sync_s
         calls = commits.take_outbox()
@@ -171,6 +185,12 @@ class Checkpointer:
         if has_output and replica is not None:
             replica.await_journal()
         return bool(calls or ahead)
+
+    def _check_interrupted(self) -> None:
+        """Find out which of the interrupted calls is to blame, because they share a checkpoint."""
+        if self.encode() is None:
+            self._roll_back()
+        self._savable_calls = len(self._log.unlogged)
 
     def _is_redundant(self, encoded: EncodedState) -> bool:
         """Return whether the dirty calls are reads."""
@@ -201,7 +221,7 @@ class Checkpointer:
         return self._unwritten_rng
 
     def _release_reads(self) -> None:
-        self._snapshot = None
+        self._snapshot, self._savable_calls = None, 0
         self._outgoing.attempts.checkpoint(always=False)
         self._log.pins.created.clear()
         self._log.truncate()
@@ -237,6 +257,9 @@ class Checkpointer:
         if encoded is not None:
             self._write(encoded, started_at)
             return
+        if self._takes_snapshots and (self._log.unlogged or self._has_rolled_back):
+            self._roll_back()
+            return
         if self._durability is not None:
             advice = (
                 "set such attributes in __zray_start__ or list them in __zray_transient__, and"
@@ -248,12 +271,43 @@ class Checkpointer:
         self._log.interactions.reset()
         self._commits.release_replies()
 
+    def _roll_back(self) -> None:
+        """End the incarnation without the calls whose state cannot be pickled."""
+        if self._has_rolled_back:
+            return
+        if self._snapshot is not None:
+            self._commits.rewind(self._snapshot.position)
+            self._write_snapshot()
+        calls = self._log.unlogged
+        suspects = calls[self._savable_calls :]
+        # With checkpoint_every, the call to blame may have its reply already.
+        if not suspects or (self._instance.spec.checkpoint_every or 1) > 1:
+            suspects = calls[-1:]
+        if not suspects:
+            text = "goes on from its last checkpoint, because after a background task"
+            print(f"{self._instance.description} {text} {self.failure}", file=sys.stderr)
+        self._has_rolled_back = True
+        self._outgoing.attempts.on_unsaved(suspects, self.failure)
+        self.restart()
+
+    def restart(self) -> None:
+        """Restart from the journal, without the uncommitted calls. That uses up no restart."""
+        instance, changes = self._instance, self._instance.code_changes
+        self._outgoing.attempts.before_output(has_record=True)
+        self._commits.excuse()
+        if instance.loop is not None:
+            instance.loop.undo()
+        changes.next = changes.to(changes.current.stage)
+        instance.end()
+
     # -- Snapshots -------------------------------------------------------------------------------
 
     def defer(self, finished: ActorCall, following: ActorCall, *, was_quick: bool) -> None:
         """Let the dirty calls share the next call's checkpoint if possible, or else commit them."""
-        analysis = self.analysis
-        if not (was_quick or analysis.has_only_computed):
+        analysis, earlier = self.analysis, self._outgoing.attempts.earlier
+        if earlier.is_changed or (earlier and call_id_of(following) in earlier):
+            self.commit()  # A call that runs again may be a suspect of _roll_back().
+        elif not (was_quick or analysis.has_only_computed):
             self.commit()  # It may have done I/O, which a crash of the next call must not repeat.
             if self._takes_snapshots and analysis.state_bytes > _COMPARED_BYTES:
                 analysis.cannot_block(finished)  # The result serves only the later calls.
@@ -291,11 +345,10 @@ class Checkpointer:
 
     def _take_snapshot(self) -> _Snapshot | None:
         """Return None if a checkpoint would have to protect more than the last one has."""
-        log, outgoing = self._log, self._outgoing
+        log = self._log
         if (
             not self._allows_snapshots
             or log.interrupted
-            or outgoing.attempts.earlier.is_changed
             or self._origin_key != (self._version, imported.changes)
             or (encoded := self.encode()) is None
         ):
@@ -312,7 +365,8 @@ class Checkpointer:
             self._commits.require_checkpoint()
         numbers = {**mailbox.last_numbers}
         tables = self._ledger.tables(is_complete=False)
-        return _Snapshot(state, numbers, mailbox.late_numbers(), tables, len(log.unlogged))
+        late, position = mailbox.late_numbers(), self._commits.position
+        return _Snapshot(state, numbers, late, tables, len(log.unlogged), position)
 
     def _write_snapshot(self) -> None:
         """Commit the calls of the snapshot, while a later one may be running (any thread)."""
@@ -379,6 +433,7 @@ class Checkpointer:
             self._durability.on_failed_write("written", error)
         log.pins.commit_checkpoint(encoded.refs)
         log.truncate()
+        self._savable_calls = 0
         self._record_cost(started_at)
         log.interactions.reset()
         self._commits.on_checkpoint()
@@ -509,6 +564,8 @@ class Checkpointer:
     def encode(self) -> EncodedState | None:
         """Encode the state, with a shard's changed rows, or set `failure` and return None."""
         instance = self._instance
+        if self._has_rolled_back:  # A hook may have repaired the state of the failed call.
+            return None
         store_of(instance.value).before_checkpoint()
         started_at = _now()
         try:
@@ -522,7 +579,7 @@ class Checkpointer:
         return encoded
 
     def _report_failure(self, error: errors.SerializationError) -> None:
-        if self.failure:
+        if self.failure and self._log.is_replayed:
             return
         instance = self._instance
         transient = tuple(f"self.{name}" for name in instance.transient.substitutes)
@@ -532,11 +589,8 @@ class Checkpointer:
         at_fault = ", ".join(paths) or "self"
         self.failure = f"its state can't be pickled: {error.__cause__}; at fault: {at_fault}"
         if self._log.is_replayed:
-            text = (
-                "keeps its whole journal, and can't be recovered after a call has submitted a task"
+            print(
+                f"{instance.description} keeps its whole journal, and can't be recovered after a"
+                f" call has submitted a task: {self.failure}",
+                file=sys.stderr,
             )
-        elif self._commits.is_created and self._durability is None:
-            text = "can't be recovered from now on"
-        else:
-            return  # The actor ends with this reason.
-        print(f"{instance.description} {text}: {self.failure}", file=sys.stderr)

@@ -91,6 +91,16 @@ class Crash(NamedTuple):
     """The id of the call, if no record of the journal has it."""
 
 
+class Position(NamedTuple):
+    """The end of a finished call among the calls and the replies of one incarnation."""
+
+    completed: int
+    withheld: int
+    """The number of withheld replies."""
+    unconfirmed: int
+    """The number of unconfirmed replies."""
+
+
 class Commits:
     """The calls of one incarnation, from their start until their outputs may leave.
 
@@ -283,6 +293,16 @@ class Commits:
         self.checkpointed = self.completed
         del self._digests[:]
         self.release_replies()
+
+    @property
+    def position(self) -> Position:
+        return Position(self.completed, len(self.withheld), len(self.unconfirmed))
+
+    def rewind(self, position: Position) -> None:
+        """Drop the dirty calls after a position, with their replies. The incarnation must end."""
+        self.completed = position.completed
+        del self.withheld[position.withheld :]
+        del self.unconfirmed[position.unconfirmed :]
 
     def on_snapshot_written(self) -> None:
         """Commit all finished calls, and leave the cells of the running one alone (any thread)."""

@@ -29,8 +29,8 @@ The state consists of the instance's attributes and the global random generators
 globals and threads are not part of it, and datetime.now(), an unseeded random.Random(), files and
 the network are not recorded. The journal therefore has a checksum of each result. Recovery fails
 with ReplayError if a replayed result differs, if a replay has killed
-three incarnations in a row, if the journal is damaged, or if a call needed a checkpoint and the
-state could not be pickled.
+three incarnations in a row, if the journal is damaged, or if a call of an actor with
+recovery="replay" needed a checkpoint and the state could not be pickled.
 """
 
 import contextlib

@@ -33,7 +33,8 @@ from zray.serialization.start_hook import attributes_of, has_start_hook
 
 from ..methods.references import data_in, global_objects, namespace_of, reachable
 from .step_table import Description
-from .step_values import NAMES, State, content_of, inputs_of, is_atom, is_value, key_of
+from .step_values import State, content_of, inputs_of, is_compared, key_of
+from .value_types import NAMES, is_scalar
 
 _PARTS, _MEMBERS, _ATOMS = 64, 8, 4096
 """A description covers this many parts, members of one part, and atoms of a long part. Journals
@@ -81,11 +82,11 @@ class StepObjects:
         actor, _transient, codec = self._state
         objects = list[Any]()
         for each in inputs_of(call, is_input=lambda _value: True):
-            if not is_value(each):
+            if not is_compared(each):
                 objects.append(each)
             elif type(each) in (list, tuple, dict):  # Stored fingerprints depend on these types.
-                parts = (part for _path, part in _first_parts(each, actor, is_value))
-                objects += (x for x in parts if not (is_value(x) or is_users_class(type(x))))
+                parts = (part for _path, part in _first_parts(each, actor, is_compared))
+                objects += (x for x in parts if not (is_compared(x) or is_users_class(type(x))))
         is_new = actor is None  # In __init__, only its class shows the actor.
         return [x for x in objects if x is not actor and not (is_new and type(x) is codec.cls)]
 
@@ -100,7 +101,7 @@ class StepObjects:
 
     def is_client(self, value: Any) -> bool:
         """Return whether an input may have parts that only a skipped step would have given it."""
-        if is_value(value):
+        if is_compared(value):
             return any(value is each for each in _transient(self._state).values())
         traits = _traits(_first_parts(value, self._state.value), self._places)
         return traits != self.describe(value).traits or id(value) in self._clients
@@ -236,7 +237,7 @@ def _first_parts(
     parts = [("", value)]
     for path, each in parts:
         kind = type(each)
-        if is_atom(kind) or issubclass(kind, SETS) or each is actor or not is_entered(each):
+        if is_scalar(kind) or issubclass(kind, SETS) or each is actor or not is_entered(each):
             continue
         members: Iterable[tuple[Any, Any]]
         if issubclass(kind, dict):

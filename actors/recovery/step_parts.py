@@ -16,41 +16,42 @@ from dataclasses import is_dataclass
 from functools import cache, cached_property, partial
 from itertools import compress, filterfalse, repeat
 from operator import is_not, not_, sub
-from types import BuiltinFunctionType, FunctionType, MethodType
+from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from zray.protocol.packing import packb, unpackb
 from zray.serialization.aliasing import Layout, layout_of, view_of
 from zray.serialization.blob import PLAIN
-from zray.serialization.containers import CONTAINERS, IMMUTABLE, SEQUENCES, SETS
+from zray.serialization.containers import CONTAINERS, SEQUENCES, SETS
 from zray.serialization.content_hash import ContentHasher
 from zray.serialization.contents import Coverage
 from zray.serialization.instance_state import EncodedState, StateCodec
 from zray.serialization.start_hook import attributes_of
 from zray.stored_collections import Cell, StoredCollection
 
+from ..fingerprints import coverage_of
 from ..methods.references import data_in, namespace_of, reachable
+from .step_table import End, kind_of_format
 from .step_values import (
+    BY_NAME,
     Roots,
     State,
     globals_of,
-    is_atom,
     key_of,
     members_of,
     names_in,
     roots_of,
     transients_of,
 )
+from .value_types import is_atom, is_scalar, is_value
 
 _FIELD, _ITEM, _VALUE, _MEMBER, _CELL = range(5)
 """The ways to a part: as an attribute, by index, as the value of a key, as a key or member, or as a
 cell of a stored collection."""
 _CONTAINERS = frozenset(CONTAINERS)
-_FROZEN = (*IMMUTABLE, FunctionType, BuiltinFunctionType)
 _SIZED = _CONTAINERS | {defaultdict, OrderedDict}
 _MEMOIZED = type(cache(bool))
 _CALLABLES = frozenset((FunctionType, MethodType, partial, _MEMOIZED))
-_BY_NAME = frozenset(("getattr", "vars", "__dict__", "attrgetter"))
 _REQUIRED, _OPTIONAL = range(2)
 """The groups of parts. A client may lack its own in a repeat, if a skipped step has made them."""
 
@@ -157,7 +158,7 @@ def _next_level(level: list[Any], actor: Any, arrays: Any) -> list[Any]:
     return [*compress(members, map(others.__contains__, kinds))] if others else []
 
 
-def _levels(level: list[Any], actor: Any) -> Iterator[dict[int, Any]]:
+def levels_of(level: list[Any], actor: Any) -> Iterator[dict[int, Any]]:
     """Yield the new parts at each depth, by id (breadth-first)."""
     seen, arrays = set[int](), _array_classes()
     while level:
@@ -169,18 +170,18 @@ def _levels(level: list[Any], actor: Any) -> Iterator[dict[int, Any]]:
 
 
 def is_reached(parts: dict[int, Any], actor: Any, value: Any) -> bool:
-    return not all(map(parts.keys().isdisjoint, _levels([value], actor)))
+    return not all(map(parts.keys().isdisjoint, levels_of([value], actor)))
 
 
 def _is_smaller(first: list[Any], second: list[Any], actor: Any) -> bool:
     """Compare the numbers of parts, in a time that only the smaller number decides."""
-    walks, totals = (_levels(first, actor), _levels(second, actor)), [0, 0]
+    walks, totals = (levels_of(first, actor), levels_of(second, actor)), [0, 0]
     while (level := next(walks[at := int(totals[1] <= totals[0])], None)) is not None:
-        totals[at] += len(level) + sum(map(_length_of, level.values()))
+        totals[at] += len(level) + sum(map(length_of, level.values()))
     return at == 0
 
 
-def _length_of(value: Any) -> int:
+def length_of(value: Any) -> int:
     if type(value) is _MEMOIZED:
         return int(value.cache_info().currsize)
     return len(value) if type(value) in _SIZED else 0
@@ -239,7 +240,7 @@ def _may_be_unnamed(held: Held, search: Search, state: State, call: Callable[[],
     missing = {key: held.parts[key] for key in search.missing}
     if not (tensors := _instances_in(missing, _class("torch", "Tensor"))):
         return False
-    if not _BY_NAME.isdisjoint(names_in(call, type(actor))):
+    if not BY_NAME.isdisjoint(names_in(call, type(actor))):
         return True
     transients = transients_of(state, call)
     return bool(transients) and (
@@ -259,18 +260,14 @@ def _referents(value: Any, arrays: Any) -> Iterable[Any]:
 
 
 def _is_immutable(value: Any) -> bool:
-    def is_frozen(each: Any) -> bool:
-        options = getattr(type(each), "__dataclass_params__", None)
-        is_record = options is not None and options.frozen and options.eq
-        return is_record or issubclass(type(each), _FROZEN)
+    """Return whether an object and all its parts are values."""
 
     def members(each: Any) -> Iterable[Any]:
-        if not is_frozen(each):
+        if is_atom(type(each)) or not is_value(each):
             return ()
         return attributes_of(each).values() if is_dataclass(each) else data_in(each)
 
-    parts = reachable([value], follow=members).values()
-    return all(is_atom(type(each)) or is_frozen(each) for each in parts)
+    return all(map(is_value, reachable([value], follow=members).values()))
 
 
 def _class(module: str, name: str) -> Any:
@@ -305,7 +302,7 @@ def _contents(value: Any) -> Iterator[tuple[int, Any]]:
             # An extension type, such as a pandas block, has members without names.
             # Python creates an empty __dict__ on demand, so that must shift no position.
             known = {*map(id, fields.values()), id(kind.__dictoffset__ and vars(value))}
-            yield _ITEM, [x for x in referents if id(x) not in known and not is_atom(type(x))]
+            yield _ITEM, [x for x in referents if id(x) not in known and not is_scalar(type(x))]
 
 
 def _members(kind: int, collection: Any) -> Collection[Any]:
@@ -438,9 +435,9 @@ def dump_shared(
 class Resolver:
     """Finds the objects of a repeat that stand for the shared parts of one outcome."""
 
-    def __init__(self, links: bytes, coverage: Coverage) -> None:
-        self._coverage = coverage
-        self._groups = [_Group(*each) for each in unpackb(links)]
+    def __init__(self, end: End) -> None:
+        self._coverage = coverage_of(kind_of_format(end.format))
+        self._groups = [_Group(*each) for each in unpackb(end.links)]
         self.parts: list[list[Any] | None] = [None, None]
         """Those of each group, once a look has found them all."""
         self._ends: list[list[Any]] = [[], []]

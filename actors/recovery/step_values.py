@@ -1,4 +1,4 @@
-"""The inputs that identify a step, their parts, and the attributes that it must not set."""
+"""The inputs that identify a step, their parts, and the attributes that its code names."""
 
 import gc
 import pickle
@@ -6,33 +6,23 @@ import random
 import sys
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import is_dataclass
-from datetime import date, time, timedelta, tzinfo
-from enum import Enum
-from functools import cached_property, lru_cache, partial
-from itertools import filterfalse, islice
-from numbers import Number
+from functools import cached_property, partial
+from itertools import islice
 from operator import attrgetter, itemgetter, methodcaller
-from pathlib import PurePath
-from re import Pattern
 from types import (
     BuiltinFunctionType,
     CellType,
     CodeType,
-    FrameType,
     FunctionType,
     MethodType,
     ModuleType,
-    NoneType,
     SimpleNamespace,
-    TracebackType,
 )
 from typing import Any, NamedTuple, cast
-from uuid import UUID
 
 from xxhash import xxh3_64_intdigest
 
 from zray.actor.handle import ActorMethod
-from zray.protocol import knobs
 from zray.remote_function import RemoteFunction
 from zray.serialization import stored_code
 from zray.serialization.blob import PLAIN
@@ -46,17 +36,13 @@ from zray.stored_collections import StoredCollection
 
 from ..methods.references import is_users_module, namespace_of, reachable
 from .attempts import Attempts
+from .value_types import NAMES
 
 _FUNCTIONS = (FunctionType, MethodType, BuiltinFunctionType, partial)
-_MEMBERS_MAX = knobs.tunes(100)
-"""A bounded ChangeWatch reads this many members of a container, and parts of an attribute."""
 _KEY_MEMBERS = 100
 """Journals store the keys, so this number is part of their format."""
-NAMES = (Enum, PurePath, UUID)
-_ATOMS = (
-    *(str, bytes, Number, date, time, timedelta, tzinfo, range, Pattern, *NAMES),
-    *(type, ModuleType, CodeType, FrameType, TracebackType),
-)
+BY_NAME = frozenset(("getattr", "vars", "__dict__", "attrgetter"))
+"""Code with one of these names may reach attributes that it does not name."""
 Roots = dict[str | int, Any]
 """The saved attributes by name, the inputs by position, and the actor as ""."""
 
@@ -99,7 +85,7 @@ def inputs_of(
         captured = _captured_by(function)
     else:
         captured = [getattr(function, "__self__", function)]
-    return [name_of_step(function), *expand(filter(is_input or is_value, captured))]
+    return [name_of_step(function), *expand(filter(is_input or is_compared, captured))]
 
 
 def _captured_by(function: FunctionType) -> list[Any]:
@@ -147,32 +133,23 @@ def _place_of(method: MethodType) -> tuple[str, ...]:
 
     The function's own name does not serve, because a decorator or a factory gives many the same.
     """
-    owner, function = method.__self__, method.__func__
+    owner: Any = method.__self__
     for base in (owner if issubclass(type(owner), type) else type(owner)).__mro__:
         for name, each in vars(base).items():
-            if (each.__func__ if type(each) is classmethod else each) is function:
+            if (each.__func__ if type(each) is classmethod else each) is method.__func__:
                 return base.__module__, base.__qualname__, name
     return ()
 
 
-def is_value(value: Any) -> bool:
-    if type(value) in PLAIN:  # A step asks for each of its arguments, several times.
-        return True
-    is_callee = isinstance(value, (*_FUNCTIONS, ActorMethod, RemoteFunction))
-    return is_callee or any("__eq__" in vars(each) for each in type(value).__mro__[:-1])
+def is_compared(value: Any) -> bool:
+    """Return whether an input counts by its content: it is a function, or its class defines ==."""
+    # A step asks for each of its arguments, several times.
+    return type(value) in PLAIN or is_compared_type(type(value))
 
 
-def _is_atom(kind: Any) -> bool:
-    """Return whether the instances of a class need no identity, and have no parts that do."""
-    np: Any = sys.modules.get("numpy")
-    if np and issubclass(kind, (np.generic, np.dtype)):
-        return kind is not np.void  # A row of a structured array is a view.
-    is_handle = str(kind.__module__).partition(".")[0] == "zray"
-    is_handle &= not issubclass(kind, StoredCollection)
-    return kind in (object, NoneType) or issubclass(kind, _ATOMS) or is_handle
-
-
-is_atom: Callable[[Any], bool] = lru_cache(maxsize=knobs.memoized(256))(_is_atom)
+def is_compared_type(kind: type) -> bool:
+    is_callee = issubclass(kind, (*_FUNCTIONS, ActorMethod, RemoteFunction))
+    return is_callee or any("__eq__" in vars(each) for each in kind.__mro__[:-1])
 
 
 def key_of(value: Any) -> int:
@@ -198,7 +175,7 @@ def roots_of(state: State, call: Callable[[], Any], *, only_likely: bool = False
     transient = {id(each) for name, each in attributes.items() if name in state.transient}
     saved = {name: each for name, each in attributes.items() if name not in state.transient}
     inputs = dict(enumerate(inputs_of(call, is_input=lambda _value: True)))
-    values = {at: x for at, x in inputs.items() if is_value(x) and id(x) not in transient}
+    values = {at: x for at, x in inputs.items() if is_compared(x) and id(x) not in transient}
     named = {name: each for name, each in saved.items() if name in names}
     others: list[tuple[str | int, Any]] = [] if only_likely else [*saved.items(), *inputs.items()]
     return dict([("", state.value), *values.items(), *named.items(), *others])
@@ -231,84 +208,6 @@ def keep_code(unfinished: Iterable[Attempts]) -> None:
     ends = [end for each in unfinished for end in each.steps.outcomes()]
     outcomes = [data for end in ends for data in (end.data, end.links, end.fields)]
     stored_code.used.update(stored_code.named_in(outcomes))
-
-
-class ChangeWatch:
-    """Notices a step's changes of its actor's attributes and of its inputs.
-
-    Args:
-        is_deep: read the whole of the inputs, and of the attributes that the step's code names.
-            Otherwise the watch reads the first parts of all attributes, at a bounded cost.
-        has_inputs: a watch that is not deep also reads the first parts of the inputs with ==.
-    """
-
-    def __init__(
-        self,
-        value: Any,
-        transient: Container[str],
-        call: Callable[[], Any],
-        *,
-        is_deep: bool,
-        has_inputs: bool = False,
-    ) -> None:
-        self._has_inputs = has_inputs or is_deep
-        self._value, self._transient, self._call = value, transient, call
-        self._names = names_in(call, type(value)) if is_deep else None
-        self._limit = None if is_deep else _MEMBERS_MAX
-        self._kept: list[Any] = []
-        """Keeps the ids in use."""
-        self._before = self._read()
-
-    def _read(self) -> dict[str | int, Any]:
-        """Return the summaries by name. That of an input without == has its id instead."""
-        attributes, seen = attributes_of(self._value), dict[str | int, Any]()
-        resources = {
-            id(self._value),
-            *(id(v) for k, v in attributes.items() if k in self._transient),
-        }
-        for name, each in attributes.items():
-            if name not in self._transient and (self._names is None or name in self._names):
-                seen[f"self.{name}"] = self._summary_of(each, resources, with_objects=True)
-        if self._has_inputs:
-            inputs = inputs_of(self._call, is_input=lambda _value: True)
-            seen["an argument"] = [
-                self._summary_of(each, resources, with_objects=False)
-                for each in filter(is_value, inputs)
-            ]
-            for each in filterfalse(is_value, inputs if self._names is not None else ()):
-                seen[id(each)] = self._summary_of(each, resources, with_objects=True)
-        return seen
-
-    def _summary_of(self, value: Any, resources: set[int], *, with_objects: bool) -> Any:
-        """Return the ids and the lengths of a value's parts, breadth-first."""
-        if type(value) is str:
-            return value
-        level, summary, visited, limit = [value], list[Any](), {*resources}, self._limit
-        while level:
-            self._kept.append(level)
-            summary.append([*map(id, level)])
-            parts, level = [each for each in level if type(each) not in PLAIN], []
-            for part in parts:
-                if id(part) not in visited and (limit is None or len(visited) < limit):
-                    visited.add(id(part))
-                    members = members_of(part, with_objects)
-                    summary.append(len(members) or content_of(part, limit, with_objects))
-                    level += islice(members, limit)
-        return summary
-
-    def changed(self) -> str:
-        """Return the name of something that has changed, or ""."""
-        before, after = self._before, self._read()
-        for name in before | after:
-            if before.get(name) != after.get(name):
-                if isinstance(name, str):
-                    return name
-                saved = (
-                    v for k, v in attributes_of(self._value).items() if k not in self._transient
-                )
-                if name in reachable(saved, type(self._value)):  # Otherwise it is a local client.
-                    return "an object of the state"
-        return ""
 
 
 def names_in(call: Any, cls: type, modules: dict[int, Any] | None = None) -> set[str]:
@@ -357,7 +256,7 @@ def _fields_of(value: Any, with_objects: bool) -> Collection[Any]:
         return [getattr(value, name, None) for name in kind.__dataclass_fields__]
     # An object without == is a client, unless the state has it and saves all its attributes.
     is_saved = with_objects and kind.__getstate__ is object.__getstate__
-    is_record = is_users_module(kind.__module__) and (is_saved or is_value(value))
+    is_record = is_users_module(kind.__module__) and (is_saved or is_compared(value))
     attributes = attributes_of(value) if is_record or kind is SimpleNamespace else {}
     return [
         each

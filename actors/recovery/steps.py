@@ -37,6 +37,7 @@ from ..fingerprints import coverage_of
 from ..method_warnings import warn_once
 from .attempt_log import AttemptLog
 from .recorded_clocks import monotonic as _now
+from .step_changes import ChangeWatch
 from .step_generators import RunningGenerator, StoredGenerator, share
 from .step_objects import StepObjects
 from .step_outcomes import (
@@ -71,7 +72,7 @@ from .step_table import (
     Start,
     format_of_kind,
 )
-from .step_values import ChangeWatch, State, code_of, inputs_of, name_of_step, roots_of
+from .step_values import State, code_of, inputs_of, name_of_step, roots_of
 
 _SETTLE_ITERATIONS = 10
 """The iterations of the loop in which one repeated outcome reaches its waiters before the next."""
@@ -207,7 +208,7 @@ class Steps(ABC):
         start, table = start or self._begin(call), self._attempts.steps
         end = table.ends.get(start.position)
         if end is not None and end.links:
-            resolver = Resolver(end.links, self._coverage)
+            resolver = Resolver(end)
             self._resolvers[end.position] = resolver, call
             with inside(_CODEC):
                 resolver.look(roots_of(self._state(), call))
@@ -542,7 +543,7 @@ class Steps(ABC):
                 other.look(roots_of(state, its_call))
         if not end.links:
             return decode_outcome(end, state.codec, None)
-        resolver = waiting[0] if waiting else Resolver(end.links, self._coverage)
+        resolver = waiting[0] if waiting else Resolver(end)
         resolver.look(roots := roots_of(state, call))
         if end.position in self._shared:
             resolver.prefer(self._shared[end.position], roots)
@@ -628,7 +629,8 @@ class Steps(ABC):
         self._context.runtime.hooks.on_unreplayable()
         warn_once(
             f"the step {start.name} of {self._label} has {step.side_effect}. A repeat after a crash"
-            " would skip that, so it would raise CallRecoveryError. Do that outside the step"
+            " would skip that, so it would raise CallRecoveryError. Do that outside the step. If"
+            " the step only fills a cache in an attribute, list that in __zray_transient__"
         )
 
 

@@ -60,9 +60,9 @@ STORED_ITEMS = (
     ),
     Fault(
         "stored items: a library's object that hashes by value is copied",
-        _ITEMS,
-        "has_attributes or kind.__hash__",
-        "kind.__hash__",
+        "actors/recovery/value_types.py",
+        "is_users_class(kind) or _has_attributes(kind))",
+        "is_users_class(kind))",
         "tests/cluster/test_stored_collections.py -k of_libraries",
     ),
     Fault(

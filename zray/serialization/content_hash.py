@@ -18,9 +18,10 @@ from array import array
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, compress, count, repeat
 from operator import eq, getitem, is_, itemgetter
+from types import FunctionType
 from typing import Any
 
 from xxhash import xxh3_64, xxh3_64_intdigest, xxh3_128_digest
@@ -31,6 +32,7 @@ from zray.protocol import knobs
 from .containers import SETS
 from .contents import ATOMS, Coverage, Form, form_of, is_client, pickled_content
 from .reducers import reducers_of_refs
+from .start_hook import attributes_of
 
 _GROWTH_MAX = knobs.tunes(32)
 """A value that unfolds to this many times its members is hashed with back references."""
@@ -91,6 +93,8 @@ class ContentHasher:
         is_strict: the order of dicts and the memory layout of arrays and frames count, which saves
             sorting and copying. So does by-value code.
         coverage: the parts of objects that count, unless the hash is strict.
+        restores: give an object back the attributes that its reducer has removed or set to None.
+            A caller needs that if it hashes an object that nothing has pickled.
     """
 
     def __init__(
@@ -100,9 +104,11 @@ class ContentHasher:
         *,
         is_strict: bool = False,
         coverage: Coverage = Coverage.COMPLETE,
+        restores: bool = False,
     ) -> None:
         self._of_handle, self.opaque, self.is_strict = of_handle, opaque, is_strict
         self.coverage = Coverage.STRICT if is_strict else coverage
+        self._restores = restores
         self.holes: list[Hole] = []
         """The holes that of_handle() has returned, in the same order for equal values."""
         self._contents: dict[int, Any] = {}
@@ -160,7 +166,8 @@ class ContentHasher:
             self._reduced.append(value)
             form = self._form_of(type(value))
             is_own = form is self._of_handle or type(value) in _SETS
-            self._contents[address] = form(value) if is_own else _try_forms(value, form)
+            reduce = _try_and_restore if self._restores else _try_forms
+            self._contents[address] = form(value) if is_own else reduce(value, form)
         return self._contents[address]
 
     def contents(self, kind: type, group: list[Any]) -> list[Any]:
@@ -304,6 +311,28 @@ def _try_forms(value: Any, form: Form) -> Any:
             if succeeds_on_retry(partial(each, value)):
                 raise  # An asynchronous exception, such as the program's own timeout.
     return None
+
+
+def _try_and_restore(value: Any, form: Form) -> Any:
+    """Reduce an object whose __getstate__ may take a lock out of the object's own __dict__."""
+    kind: Any = type(value)
+    if not _has_reducer(kind):
+        return _try_forms(value, form)
+    before = attributes_of(value)
+    try:
+        return _try_forms(value, form)
+    finally:
+        after = attributes_of(value)
+        for name, each in before.items():
+            # Any other change must stay, because a reducer may move data between attributes.
+            if each is not None and after.get(name) is None:
+                object.__setattr__(value, name, each)
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def _has_reducer(kind: Any) -> bool:
+    hooks = kind.__getstate__, kind.__reduce__, kind.__reduce_ex__
+    return not issubclass(kind, type) and FunctionType in map(type, hooks)
 
 
 class _Walk:

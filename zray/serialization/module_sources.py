@@ -35,6 +35,8 @@ from . import sources, stored_code
 from .source_records import Source
 
 SCRIPT = "__main__"
+CLASS_SOURCE = "<the module of the class>"
+"""The further name under which a shard reports the source that defines the class of its keys."""
 _get_code = SourceFileLoader.get_code
 
 

@@ -167,7 +167,7 @@ class Stepper:
         if end is None or end.kind in (CANCELLED, CLOSED):
             raise errors.ReplayError(f"the journal has no outcome of the step {name}")
         _load_draws(end)
-        if resolver := Resolver(end.links) if end.links else None:
+        if resolver := Resolver(end) if end.links else None:
             resolver.look(roots_of(State(self.value, (), self._codec), call))
         try:
             return decode_outcome(end, self._codec, resolver)

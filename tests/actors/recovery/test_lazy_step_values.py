@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zray.actors.recovery.step_values import ChangeWatch
+from zray.actors.recovery.step_changes import ChangeWatch
 
 pytestmark = pytest.mark.introspection
 SOURCE = """

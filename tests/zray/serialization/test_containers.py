@@ -11,11 +11,11 @@ import msgpack
 import pytest
 
 from zray import dag
-from zray.actors.keyed.items import _is_mutable
 from zray.actors.lifecycle.init_rerun import _Loader
 from zray.actors.methods import consumers, references, resources
-from zray.actors.recovery import step_objects, step_parts, step_values
+from zray.actors.recovery import step_changes, step_objects, step_parts, step_values
 from zray.actors.recovery.checksums import ChecksummedValues, ReplayedValues, checksum_of
+from zray.actors.recovery.value_types import is_value
 from zray.client import code_holders
 from zray.errors import SerializationError
 from zray.gateway.values import ResultEncoder
@@ -92,7 +92,7 @@ def test_a_replay_compares_the_members_of_a_result(kind, cluster_version, monkey
 @pytest.mark.parametrize("is_deep", [False, True])
 def test_a_step_cannot_change_a_member_unnoticed(kind, is_deep):
     state = SimpleNamespace(held=holding(kind, part := Part()))
-    watch = step_values.ChangeWatch(state, (), lambda: state.held, is_deep=is_deep)
+    watch = step_changes.ChangeWatch(state, (), lambda: state.held, is_deep=is_deep)
     assert not watch.changed()
     part.items.append(1)
     assert watch.changed() == "self.held"
@@ -168,7 +168,7 @@ def test_a_container_is_data(kind):
     assert worker_globals._is_plain(value)
     assert not worker_globals._is_plain(holding(kind, Part()))
     assert worker_globals._is_immutable(value) == (kind in IMMUTABLE)
-    assert _is_mutable(kind) == (kind not in IMMUTABLE)
+    assert is_value(value) == (kind in IMMUTABLE)
 
 
 @each_kind
