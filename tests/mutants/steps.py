@@ -183,14 +183,14 @@ STEPS = (
         "actors/recovery/attempt_log.py",
         "attempts.kind_of_checksums() or attempts.kind_of_steps()",
         "None",
-        "tests/cluster/test_complete_fingerprints.py -k each_kind",
+        "tests/whitebox/cluster/test_fingerprint_kinds.py",
     ),
     Fault(
-        "identity: a call's kind of fingerprint follows the cluster",
+        "identity: the origin of a reference has the newest fingerprint",
         "actors/fingerprints.py",
         "coverage=coverage_of(self.kind)).hash",
         ").hash",
-        "tests/whitebox/cluster/test_fingerprint_kinds.py",
+        "tests/cluster/test_complete_fingerprints.py -k each_kind",
     ),
     Fault(
         "identity: a stored request gets the newest fingerprint",
