@@ -5,7 +5,7 @@ from typing import Any, ClassVar
 
 from zray.protocol.method_names import SHARD_CODE, SHARD_SUFFIX
 from zray.serialization import bindings
-from zray.serialization.module_sources import SCRIPT, imported
+from zray.serialization.module_sources import CLASS_SOURCE, SCRIPT, imported
 from zray.topics.subscriptions import Row
 
 from ..recovery.state_store import HasStore
@@ -75,6 +75,7 @@ class Shard(HasStore):
         assert self.store.executor is not None
         version = self.store.executor.instance.version
         sources = {**imported.known, SCRIPT: version.script if version else None}
+        sources[CLASS_SOURCE] = sources.get(self.instance_class.__module__)
         return {name: each.fingerprint for name, each in sources.items() if each is not None}
 
     def code_checksums(self) -> set[int]:

@@ -30,7 +30,7 @@ from ..actor_call import ActorCall
 from ..fingerprints import Mark
 from .idempotency_keys import origin_of
 from .step_table import SEQUENCE as _STEPS
-from .step_table import StepTable
+from .step_table import Start, StepTable, kind_of_format
 
 POISON_CRASHES = 3
 """A call that has killed this many incarnations does not run again."""
@@ -48,6 +48,7 @@ LOST_RESULT = "the actor no longer has its result"
 _ITEMS = b""
 _REFUSAL, _EPOCH = "the refusal", "the epoch of the monotonic clock"
 _TASK = "the first task"
+_UNSAVED = "the reason for the rollback"
 HANDLES = "the handles in the arguments"
 NEW_CALL = "a new call"
 """Marks a record after which the id belongs to another call of a retried task."""
@@ -352,6 +353,11 @@ class Attempts:
                 return SentCall(*entries[0]).kind if len(entries[0]) > 2 else OLD_CHECKSUMS
         return None
 
+    def kind_of_steps(self) -> int | None:
+        """Return the kind of fingerprint of the recorded steps, or None if there are none."""
+        entries = self._sequences.get(_STEPS)
+        return kind_of_format(Start(*entries[0]).format) if entries else None
+
     def earlier_marks(self, target: bytes, position: int) -> Sequence[Mark]:
         return self._earlier[target].marks.get(position, ())
 
@@ -442,6 +448,14 @@ class Attempts:
 
     def refuse(self, difference: str) -> None:
         self._add(_REFUSAL, difference)
+
+    @property
+    def unsaved(self) -> str:
+        """The reason why the state after an earlier attempt could not be saved, or ""."""
+        return self.first_of(_UNSAVED) or ""
+
+    def fail_unsaved(self, reason: str) -> None:
+        self._add(_UNSAVED, reason)
 
     # -- The journal -----------------------------------------------------------------------------
 

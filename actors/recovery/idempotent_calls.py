@@ -232,6 +232,7 @@ class IdempotentCalls:
                 tuple(... if type(each) is ObjectRef else each for each in values)
             )
         else:
+            digest = digest and digest + bytes([self._context.fingerprints.kind])
             last_digest, fingerprint = self._last_arguments
             if not digest or digest != last_digest:
                 fingerprint = self._fingerprint_of(values)

@@ -153,22 +153,12 @@ class JournaledExecutor(PlainExecutor):
         assert instance.version is not None
         return instance.version.codec.encode(instance.value, instance.transient)
 
-    def _undo(self) -> None:
-        """Restart from the journal, which then fails the running call. That uses up no restart."""
-        changes = self._instance.code_changes
-        self._attempts.before_output()
-        self._commits.excuse()
-        if self._instance.loop is not None:
-            self._instance.loop.undo()
-        changes.next = changes.to(changes.current.stage)
-        self._instance.end()
-
     def _finish(self, call: ActorCall, may_repeat: bool) -> None:
         """Journal the effects of a call that has run, and commit it with all its replies."""
         commits, tracker, replies = self._commits, self._interactions, self._replies
         digest, self._values.digest = self._values.digest, 0
         if self._attempts.current is not None and replies and self._attempts.must_undo():
-            self._undo()
+            self._checkpointer.restart()  # The next incarnation fails the call.
             return
         if may_repeat:
             if call.items is not None and self._may_run_again(call.items):

@@ -609,9 +609,10 @@ zray.get([task.remote(lambda: in_argument.get("A")) for _ in range(2)])
 """
 
 
-def test_a_global_that_copies_the_environment_gets_one_warning(place):
+def test_a_global_that_would_copy_the_environment_is_refused(place):
     _out, err = place.launch(ENVIRON, env=LOCAL).communicate(timeout=90)
-    assert [line.split("'")[1] for line in err.splitlines()] == ["in_task", "in_argument"], err
+    assert "SerializationError" in err
+    assert "`in_task = dict(os.environ)`" in err
 
 
 REPLACED = """
