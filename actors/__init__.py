@@ -17,6 +17,8 @@ Files:
     method_warnings.py    prints each warning about a method once
     fingerprints.py       shows whether two attempts have produced the same value
     origins.py            the provenance of the references that a task or call has created
+    task_ancestry.py      gives a child task the same identity in each attempt of its parent
+    unchecked_calls.py    fails a retry whose refused call nobody has read
     multiple_returns.py   splits a result into its `num_returns` values
     generators.py         runs generators and sends their items
     unread_items.py       pauses a generator whose unread items fill a share of the store

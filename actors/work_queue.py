@@ -115,6 +115,7 @@ class TaskRange:
         "first",
         "gpus",
         "high",
+        "is_retry",
         "mode",
         "next",
         "payload",
@@ -138,6 +139,7 @@ class TaskRange:
         gpus: list[str],
         *,
         direct: bool,
+        is_retry: bool = False,
     ) -> None:
         self.client = client
         self.task_class = task_class
@@ -153,6 +155,8 @@ class TaskRange:
         self.gpus = gpus
         self.direct = direct
         """The range came from a lease holder, so the node does not track it."""
+        self.is_retry = is_retry or task_class.speculates
+        """Another attempt of its tasks may have started."""
         self.cancelled: set[int] | None = None
         self.superseded: set[int] | None = None
         """Items that another attempt has finished. Their interruption here is not reported."""

@@ -130,6 +130,7 @@ class DeclaredKeywords(_SharedMethodKeywords, total=False):
     stall_timeout: float | None
     may_block: bool | None
     read_only: bool | None
+    deduplicate: bool | None
 
 class CallKeywords(_SharedMethodKeywords, total=False):
     """The options of `handle.method.options(...)`."""

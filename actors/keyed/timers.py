@@ -22,7 +22,7 @@ from zray.client.core_worker import CoreWorker
 from zray.host.boot_clock import RESUME_CHECK_S
 from zray.protocol import knobs, outcome
 from zray.protocol.ids import number_of
-from zray.protocol.method_names import IF_EXISTS, key_of, with_options
+from zray.protocol.method_names import END_KEY_TIMER, IF_EXISTS, key_of, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.serialization.exceptions import encode_exception
 from zray.session.routes import ActorRoute
@@ -30,7 +30,7 @@ from zray.supervision import watch_route
 
 from ..actor_call import ActorCall
 from ..methods.instance import Instance
-from ..recovery.timer_table import TimerCall, TimerTable
+from ..recovery.timer_table import TimerCall, TimerTable, missing_timer_error
 from .database import DUE, TIMER
 from .fibers import Fibers
 from .shard_store import ShardStore
@@ -40,7 +40,7 @@ from .turn import ActiveKey, LocalCall, Turn, refuse_if_read_only
 if TYPE_CHECKING:
     from .stored_refs import Ref
 
-FIRE, END = "__zray_fire__", "__zray_end__"
+FIRE, END = "__zray_fire__", END_KEY_TIMER
 _TIME = struct.Struct(">d")
 """Positive times sort as these bytes do."""
 _NEVER = _TIME.pack(inf)
@@ -142,8 +142,8 @@ class KeyTimers:
     def add(
         self, turn: Turn, payload: Sequence[Any], delay_s: float, period_s: float | None
     ) -> Ref:
-        method, _args, _kwargs, watched = TimerCall(*payload)
-        encoded, timer = self._store.codec.dumps(payload), self.reference(turn.key)
+        method, _args, _kwargs, watched, kept_id = TimerCall(*payload)
+        encoded, timer = self._store.codec.dumps(payload), self.reference(turn.key, kept_id)
         timer.method_name, timer.inputs = (
             method._name,
             [*filter(self._store.refs.needs, encoded.refs)],
@@ -153,6 +153,28 @@ class KeyTimers:
         if watched is not None:
             self._watch(turn, timer, watched)
         return timer.ref
+
+    def keep(
+        self, turn: Turn, activate: Callable[[Turn], object], /, *args: Any, **kwargs: Any
+    ) -> bytes:
+        """Store the timer of a caller, and return its id. This is __zray_keep_timer__."""
+        activate(turn)
+        call, kept = self.table.kept_call(args, kwargs)
+        self.add(turn, (*call,), kept.delay_s, None)
+        return kept.id
+
+    def replace(self, turn: Turn, activate: Callable[[Turn], object], timer_id: bytes) -> None:
+        """Remove the kept timer of a delayed call that begins, or raise if it has ended."""
+        if self._read(turn.key, timer_id) is not None:
+            cancelled = self._runtime.call_timers.cancelled_outcome
+            activate(turn)
+            timer = self.reference(turn.key, timer_id)
+            turn.own_effects().timers[timer] = cancelled(timer)
+            return
+        turn.is_answered = True
+        if self._store.read(turn.key.slot) is None:
+            raise errors.TaskCancelledError("the timer has ended, because its key was deleted")
+        raise missing_timer_error(turn.running.name)
 
     def _watch(self, turn: Turn, timer: KeyTimer, watched: Any) -> None:
         turn.is_journaled = False  # Each incarnation watches for itself.
@@ -167,9 +189,18 @@ class KeyTimers:
         return None if data is None else TimerRow(*unpackb(data))
 
     def fire(
-        self, turn: Turn, activate: Callable[[Turn], object], timer_id: bytes, due: float
+        self,
+        turn: Turn,
+        activate: Callable[[Turn], object],
+        timer_id: bytes,
+        due: float,
+        is_late: bool = False,
     ) -> None:
-        """Make the call of a timer, unless that has changed since it came due."""
+        """Make the call of a timer, unless that has changed since it came due.
+
+        Args:
+            is_late: the timer is a kept one, and has waited for its sender's own call.
+        """
         self._in_flight.on_turn(timer_id)
         key, row = turn.key, self._read(turn.key, timer_id)
         if row is None or row.due != due:
@@ -177,6 +208,13 @@ class KeyTimers:
         activate(turn)
         with self._store.refs.loading(TIMER + key.slot + timer_id):
             call = TimerCall(*self._store.codec.loads(row.payload))
+        senders = self.table.senders
+        # The call of a late sender may be waiting in the mailbox.
+        if call.kept_id and not senders.is_gone(timer_id) and (key.mailbox.inbox or not is_late):
+            senders.wait(
+                timer_id, due, partial(self.request, key.packed, FIRE, timer_id, due, True)
+            )
+            return
         method, watched = call.method, call.watched
         timer, changes, now = (
             self.reference(key, timer_id),
@@ -258,6 +296,7 @@ class KeyTimers:
             store.put(DUE + _TIME.pack(old) + timer_id, None)
             store.put(row, None)
         if new is None:
+            self.table.senders.discard(timer_id)
             store.refs.store(row, {})
             return
         store.add(row, packb(new))

@@ -45,10 +45,12 @@ Files (P = pure state machine, S = does I/O):
     pending_refs.py        S  resubmits the tasks and calls that were pending at a checkpoint
     subscriptions.py          the subscriptions of a single actor, as records of its journal
     timer_table.py         S  the timers of the actor, as a part of its state
+    timer_senders.py       S  holds back a kept timer while its sender may make the call
     sent_calls.py          P  the outgoing calls that must take effect exactly once
     outgoing_calls.py      S  journals those calls and their answers
     idempotency_keys.py    P  assigns idempotency keys, which outlast a caller's retry
     idempotent_calls.py    S  attaches those to this worker's outgoing calls
+    ancestor_receipts.py   S  finds out when no retry can submit a finished child task again
     dedup_table.py         P  the outcomes of calls with idempotency keys
     call_matching.py       P  matches the calls of a retried task by their fingerprints
     deduplication.py       S  answers repeated calls from that table

@@ -29,12 +29,16 @@ from zray.protocol.attempts import split_attempt
 from zray.protocol.ids import ObjectId, object_id, return_number
 from zray.protocol.method_names import (
     ATTEMPT_BYTES,
+    KEEP_TIMER,
+    KEPT_TIMER,
     TAG,
     IdempotencyKey,
+    KeptTimer,
     MethodField,
     ParentId,
     key_of,
     name_of,
+    options_of,
 )
 from zray.protocol.packing import packb, unpackb
 
@@ -57,7 +61,6 @@ ENTRY_BYTES = 150
 """The overhead of one entry."""
 IN_MEMORY = (outcome.STORED, outcome.REMOTE)
 """The tags of outcomes that are in shared memory."""
-RETURNED_NONE = [b"\x80\x05N."]
 _FULL_ENTRIES = (0x94, 0x96)
 """The first bytes of a full entry, a MessagePack list of four, or of six with claims and sizes. A
 short entry is the method's name, a zero byte and a plain outcome, which needs no owner."""
@@ -383,9 +386,7 @@ class DedupTable:
     def _drop_outcomes(self, call: FinishedCall) -> list[list[Any]]:
         if not call.claims:
             return self._leave_mark(call.parent, call.position)
-        call.claims = [each._replace(arguments=b"") for each in call.claims]
-        if call.outcomes != RETURNED_NONE:  # Otherwise only deferred arguments have made it large.
-            call.outcomes, call.sizes = [], ()
+        call.outcomes, call.sizes = [], ()
         self.replace(call)
         self._dropped(call.parent, call.position)
         return []
@@ -512,15 +513,17 @@ def _victims(
 
 
 def _index(call: FinishedCall, matchers: Iterable[CallMatcher]) -> None:
-    is_none = call.outcomes == RETURNED_NONE
     for matcher in matchers if call.claims else ():
-        matcher.update(call.position, callee_of(call.method), call.claims, is_none)
+        matcher.update(call.position, callee_of(call.method), call.claims)
 
 
 @lru_cache(maxsize=knobs.memoized(256))
 def callee_of(method: MethodField) -> Callee:
     """Leave out a call's options, which an earlier release may have encoded differently."""
-    return Callee(name_of(method), key_of(method))
+    name = name_of(method)
+    if name == KEEP_TIMER:
+        name += name_of(KeptTimer(*options_of(method)[KEPT_TIMER]).method)
+    return Callee(name, key_of(method))
 
 
 def claim_of(tag: bytes, position: int) -> Claim:
@@ -542,7 +545,8 @@ def _encode_entry(call: FinishedCall) -> bytes:
 def _decode_entry(parent: ParentId, position: int, entry: bytes) -> FinishedCall:
     if entry[0] in _FULL_ENTRIES:
         call = FinishedCall(parent, position, *unpackb(entry))
-        call.claims = [Claim(*each) for each in call.claims]
+        # Release 0.6 has stored two more fields.
+        call.claims = [Claim(*each[:3]) for each in call.claims]
         return call
     claims = []
     if entry.startswith(_TAGGED):

@@ -28,6 +28,7 @@ from zray.protocol.method_names import (
     target_of,
 )
 from zray.protocol.packing import packb
+from zray.protocol.specs import is_repeatable
 from zray.refs import ObjectRef, restore
 from zray.serialization import blob
 from zray.serialization.exceptions import encode_exception
@@ -41,32 +42,24 @@ from ..stream_items import StreamItems
 from . import dedup_table
 from .attempts import LOST_RESULT
 from .call_log import CallLog
-from .call_matching import MOVED, NESTED_BITS, Claim, Match, Verdict
-from .dedup_table import IN_MEMORY, RETURNED_NONE, DedupTable, FinishedCall, callee_of, claim_of
+from .call_matching import MOVED, NESTED_BITS, Claim, Match, Verdict, as_new
+from .dedup_table import IN_MEMORY, DedupTable, FinishedCall, callee_of, claim_of
 from .idempotency_keys import parent_id_of
 from .ledger import OUTCOMES
 
-_REPORT = FinishedCall(b"", 0, "", b"", 0, RETURNED_NONE)
+_REPORT = FinishedCall(b"", 0, "", b"", 0, [b"\x80\x05N."])
 """Answers a call that only reports finished parents, with None."""
 PLAIN = frozenset((outcome.PICKLE, outcome.BLOB, outcome.ERROR))
 """The tags of outcomes that refer to no objects."""
 _FINGERPRINTS_CACHED = knobs.memoized(256)
 _ADVICE = (
-    "Make the task repeat its calls with the same arguments and in the same order, or give it"
-    " max_retries=0"
+    "Declare the method with @zray.method(deduplicate=False) if a call may run twice. Otherwise"
+    " make the task repeat its calls with the same arguments, or give it max_retries=0"
 )
-_REFUSALS = {
-    Verdict.REFUSE: "an earlier attempt of its task has called the method with other arguments",
-    Verdict.REFUSE_DEFERRED: "the retry of its task has changed the order of the calls, and an"
-    " earlier call of the method has been taken for this one, so that call has not run",
-}
+_OTHER_ARGUMENTS = "an earlier attempt of its task has called the method with other arguments"
 _BY_ORDER = (
     "is matched with one of its task's earlier attempt only by their order, because its arguments"
     " contain a reference of unknown origin"
-)
-_WRONG_NONE = (
-    "the retry of its task has changed the order of the calls, and an earlier call of the method"
-    " has been given None in place of its result or exception"
 )
 
 
@@ -231,48 +224,35 @@ class Deduplicator:
         entry = table.answer_to(key)  # The actor may have restarted before its reply left.
         if entry is not None and (entry.claims or table.find(key, call.target.address)):
             return self._repeat(call, entry)
+        claim = self._claim_of(call, key)  # Other keys may change the table while this waits.
+        is_taken = key.position in table.parents.get(key.parent, ())
+        if is_repeatable(self._instance.spec.methods, call.target.name):
+            # The sender is a topic, or has a handle from before the method's declaration.
+            return self._apply(call, key, as_new(claim, is_taken=is_taken))
         if table.is_lost(key):
             return self._refuse_lost(call)
-        claim = self._claim_of(call, key)  # Other keys may change the table while this waits.
-        match = table.matcher(key).match(
-            callee_of(call.target.address),
-            claim._replace(arguments=_self_contained(call.arguments)),
-            may_defer=call.returns in (0, 1),
-            is_taken=key.position in table.parents.get(key.parent, ()),
-        )
+        match = table.matcher(key).match(callee_of(call.target.address), claim, is_taken=is_taken)
         if match.verdict is not Verdict.REPEAT and table.may_repeat_lost(key):
             return self._refuse_lost(call)
         is_known = claim.fingerprint & NESTED_BITS and match.claim.fingerprint & NESTED_BITS
         if match.verdict is Verdict.REPEAT and not is_known:
-            self._warn(call, _BY_ORDER)
+            warn_once(f"warning: a call of {self._label(call)} {_BY_ORDER}. {_ADVICE}")
         return self._apply(call, key, match)
 
     def _apply(self, call: ActorCall, key: IdempotencyKey, match: Match) -> list[Reply] | None:
         verdict, position, claim = match
-        if verdict in _REFUSALS:
-            self._warn(call, f"is refused: {_REFUSALS[verdict]}")  # It may be one-way.
-            return _fail(call, self._error(call, _REFUSALS[verdict], _ADVICE, "is refused"))
+        if verdict is Verdict.REFUSE:
+            return _fail(call, self._error(call, _OTHER_ARGUMENTS, _ADVICE, "is refused"))
         if verdict is Verdict.RUN:
-            if claim.redeems:
-                call.arguments = claim.arguments
-            elif position & MOVED:
-                text = "is new in the retry of its task, and runs. The calls that the retry repeats"
-                self._warn(call, text + " with the same arguments still do not run again")
-            if claim.redeems or position & MOVED:
+            if position & MOVED:
                 self._interactions.mark_unreplayable()  # The log has the call as it was sent.
             # The ids of the call's own outgoing calls derive from its position.
-            key.position, self._claims[call] = position, claim._replace(arguments=b"")
+            key.position, self._claims[call] = position, claim
             return None
-        if verdict is Verdict.DEFER:
-            text = "has other arguments than in an earlier attempt of its task. The first call"
-            self._warn(call, text + " stands, unless only the order has changed")
         entry = self.table.at(key.parent, position)
         assert entry is not None
         self.table.claim(entry, claim)
         return self._repeat(call, entry)
-
-    def _warn(self, call: ActorCall, text: str) -> None:
-        warn_once(f"warning: a call of {self._label(call)} {text}. {_ADVICE}")
 
     def _label(self, call: ActorCall) -> str:
         return f"{self._instance.class_name}.{call.target.name}"
@@ -459,8 +439,6 @@ class Deduplicator:
                 ]
                 claim = self._claims.pop(member, None)
                 self._add(member, outcomes, number, claim, is_admitted=member is call)
-                if claim is not None and claim.redeems and outcomes not in ([], RETURNED_NONE):
-                    _merge(replies, _fail(member, self._error(member, _WRONG_NONE, _ADVICE)))
         early.clear()
         if (answered := self._answered.pop(call, None)) and replies:
             _merge(replies, answered)
@@ -595,10 +573,3 @@ def _merge(replies: list[Reply], others: list[Reply]) -> None:
     """Add replies, or replace those to the same calls. Each caller's replies stay in order."""
     merged = {(each[0], task_number_of(each[1]), each[1]): each for each in (*replies, *others)}
     replies[:] = [merged[key] for key in sorted(merged)]
-
-
-def _self_contained(arguments: bytes) -> bytes:
-    """Return packed arguments if they need no object to stay alive, or else b""."""
-    record = unpack_record(arguments)
-    is_inline = all(data[0] in outcome.VALUES for _id, data in record.entries.values())
-    return arguments if is_inline and not (record.stored() or record.nested) else b""

@@ -1,12 +1,14 @@
 """Attaches idempotency keys to this worker's calls to journaled actors.
 
 They cost a task that calls asynchronously about a third of its throughput. So code that is never
-rerun sends none: a driver, a task without retries, or an actor without a journal.
+rerun sends none: a driver, a task without retries, or an actor without a journal. Nor does a task
+send one to a method with deduplicate=False.
 
 Finished parents are reported with the next call, or in a separate call after the worker has been
 idle. A task counts as finished after its result has been sent. But a peer link may lose that
 result, so a submitter on another node must first send a *receipt*. The request and the receipt
 carry all the state. If one is lost, the actor keeps the calls until the retry or the origin ends.
+A child task needs the receipts of its ancestors too (ancestor_receipts.py).
 """
 
 import threading
@@ -23,16 +25,23 @@ from zray.client.arguments import Arguments
 from zray.client.task_context import Execution
 from zray.protocol import knobs, messages
 from zray.protocol.deadlines import Deadline
-from zray.protocol.ids import OBJECT_ID_BYTES, ProcessId, node_of, number_of, owner_of
+from zray.protocol.ids import OBJECT_ID_BYTES, ObjectId, ProcessId, node_of, number_of, owner_of
 from zray.protocol.method_names import (
     POSITION_BYTES,
+    READ_ONLY_GROUP,
+    REPEATABLE,
+    REQUEST,
     TAG,
     IdempotencyKey,
     MethodField,
     ParentId,
     as_awaited,
     complete_prefix,
+    group_of,
     idempotent_prefix,
+    name_of,
+    options_of,
+    public_name,
     with_idempotency_key,
 )
 from zray.protocol.rows import CallingTask
@@ -44,8 +53,10 @@ from zray.session.routes import ActorRoute, persistent, sending_key
 from .. import current_task
 from ..execution_context import ExecutionContext
 from ..fingerprints import is_inherited
-from ..method_warnings import warn_once
 from ..origins import running_origins
+from ..task_ancestry import TaskAttempt, running_attempt
+from ..unchecked_calls import UncheckedCalls
+from .ancestor_receipts import AncestorReceipts
 from .call_matching import NESTED_BITS
 from .idempotency_keys import IdempotencyKeys, lane_at, lane_of
 
@@ -85,24 +96,33 @@ class IdempotentCalls:
         self._sweep = Sweep()
         self._asked: set[ProcessId] = set()
         """The submitters that have not answered the latest requests for receipts."""
+        self._ancestors: dict[ParentId, list[ObjectId]] = {}
+        """For each child task that has called, the tasks whose receipts it needs."""
+        self._receipts = AncestorReceipts(context.runtime, self._on_finished)
 
-    def _parent_id(self) -> ParentId:
-        """Return the id of the calling task or call, or b"" if it is never rerun."""
+    def _parent_id(self, route: ActorRoute, method: MethodField) -> ParentId:
+        """Return the id of the calling task or call, or b"" if its call needs no idempotency key.
+
+        Raises:
+            CallRecoveryError: the task is a reconstruction, and its call must not run twice.
+        """
         execution = current_task.current()
         if execution is None:
             return b""
         if execution.info.actor_id:
             journaled = self._context.journaled
             return b"" if journaled is None or current_task.is_background() else journaled.parent_id
-        work = self._context.queue.running
-        if work is None or work.task_class.runs_once:
+        attempt = running_attempt(self._context.queue.running)
+        if attempt is None or not attempt.may_run_again or REPEATABLE in options_of(method):
             return b""
-        if work.reconstruct:
-            warn_once(
-                f"{execution.name} runs again because its result was lost, and so do its calls to"
-                " journaled actors. If they must not, give the task max_retries=0"
-            )
-        return work.task_class.origin + execution.task_id
+        if attempt.is_reconstruction:
+            if _is_safe_to_repeat(route, method):
+                return b""
+            raise _refusal_of_reconstruction(route, method, execution.name)
+        if attempt.ancestors:
+            with self._lock:
+                self._ancestors[attempt.parent_id] = [*attempt.ancestors, attempt.task_id]
+        return attempt.parent_id
 
     def call(
         self,
@@ -143,7 +163,7 @@ class IdempotentCalls:
                 return number
         if (scope := current_task.scope.get()) is not None and scope.is_undone:
             raise errors.TaskCancelledError("this call is not sent, because its sender was undone")
-        parent = self._parent_id()
+        parent = self._parent_id(route, method)
         if not parent:
             if sending_key.get():  # A key's hook or background task, whose calls are not held.
                 method = as_awaited(method)
@@ -177,7 +197,7 @@ class IdempotentCalls:
             with self._lock:
                 self.idempotency_keys.roll_back(route.identity, idempotency_key)
             raise
-        self._on_sent(route, method, parent, lane_at(idempotency_key.position), number)
+        self._on_sent(route, method, returns, parent, lane_at(idempotency_key.position), number)
         return number
 
     def _encoded(
@@ -191,13 +211,15 @@ class IdempotentCalls:
     def on_submitted(self) -> None:
         """Record the origins of a task's references if it may pass them to a journaled actor."""
         work, routes = self._context.queue.running, self._runtime.session.actors.routes
-        if work is None or not routes or work.task_class.runs_once:
+        if work is None or not routes:
             return
         execution = current_task.main
         state = execution, execution and execution.current_number(), len(routes)
         if state != self._checked:
             self._checked = state
-            if any(each.is_journaled for each in [*routes.values()]):
+            attempt = running_attempt(work)
+            is_compared = attempt is not None and attempt.may_run_again
+            if is_compared and any(each.is_journaled for each in [*routes.values()]):
                 self._context.fingerprints.follow_task()
 
     def _fingerprint_of(self, values: tuple[Any, ...]) -> int:
@@ -243,14 +265,30 @@ class IdempotentCalls:
         return TAG.pack(self._attempt, fingerprint, has_refs)
 
     def _on_sent(
-        self, route: ActorRoute, method: MethodField, parent: ParentId, lane: int, number: int
+        self,
+        route: ActorRoute,
+        method: MethodField,
+        returns: int,
+        parent: ParentId,
+        lane: int,
+        number: int,
     ) -> None:
         journaled = self._context.journaled
         self.idempotency_keys.record_number(route.identity, number, lane)
         if journaled is not None:  # Only the calls of one lane are answered in order.
             journaled.on_sent(route.identity + lane.to_bytes(POSITION_BYTES, "big"), number)
+        elif (attempt := running_attempt(self._context.queue.running)) and attempt.is_retry:
+            if returns != STREAMING:  # A stream may be endless, and nobody starts one unread.
+                self._check_later(attempt, route, number)
         elif not lane:
             self._cache_prefix(route, method, parent)
+
+    def _check_later(self, attempt: TaskAttempt, route: ActorRoute, number: int) -> None:
+        if (execution := current_task.current()) is not None:
+            with self._lock:
+                if execution.unchecked_calls is None:
+                    execution.unchecked_calls = UncheckedCalls(self._runtime, attempt)
+                execution.unchecked_calls.add(route, number)
 
     def _next_idempotency_key(
         self, parent: ParentId, route: ActorRoute, lane: int
@@ -303,13 +341,18 @@ class IdempotentCalls:
                 self._ask_for_receipts()
 
     def _needs_receipt(self, task: ParentId) -> bool:
-        return node_of(task[-OBJECT_ID_BYTES:]) != self._runtime.connection.node
+        is_child = task in self._ancestors
+        return is_child or node_of(task[-OBJECT_ID_BYTES:]) != self._runtime.connection.node
 
     def _ask_for_receipts(self) -> None:
         with self._lock:
             tasks, self.idempotency_keys.unconfirmed = self.idempotency_keys.unconfirmed, {}
+            children = {each: self._ancestors.pop(each, None) for each in tasks}
         rows: dict[ProcessId, list[CallingTask]] = {}
         for parent, actors in tasks.items():
+            if ancestors := children[parent]:
+                self._receipts.add(parent, actors, ancestors)
+                continue
             task = parent[-OBJECT_ID_BYTES:]
             row = CallingTask(number_of(task), parent, actors)
             rows.setdefault(owner_of(task), []).append(row)
@@ -320,10 +363,15 @@ class IdempotentCalls:
 
     def on_receipt(self, submitter: ProcessId, message: messages.Receipt) -> None:
         """Handle RECEIPT (any thread)."""
-        with self._lock:
-            for task in message.tasks:
-                self.idempotency_keys.finish(task.parent, task.actors)
+        self._receipts.on_receipt(submitter, [each for each in message.tasks if not each.actors])
+        for task in message.tasks:
+            if task.actors:
+                self._on_finished(task.parent, task.actors)
         self._asked.discard(submitter)
+
+    def _on_finished(self, parent: ParentId, actors: list[bytes]) -> None:
+        with self._lock:
+            self.idempotency_keys.finish(parent, actors)
         self._context.call_soon(partial(setattr, self, "has_unreported", True))
 
     def report_before_exit(self) -> None:
@@ -372,6 +420,27 @@ class IdempotentCalls:
         with runtime.lock:
             runtime.session.references.unhandled_errors.ignore(number)
         runtime.garbage.append(number)
+
+
+def _is_safe_to_repeat(route: ActorRoute, method: MethodField) -> bool:
+    """Return whether a call changes nothing, or has a request id by which its key knows it."""
+    options = options_of(method)
+    is_of_shard = route.is_shard and "key" not in options
+    is_read = group_of(method) == READ_ONLY_GROUP or name_of(method) == _READY
+    return is_read or is_of_shard or REQUEST in options
+
+
+def _refusal_of_reconstruction(
+    route: ActorRoute, method: MethodField, task: str
+) -> errors.CallRecoveryError:
+    reason = f"task {task} runs again because a result was lost, and may have made the call before"
+    return errors.CallRecoveryError(
+        f"this call of {public_name(name_of(method))} is refused: {reason}. Declare the method"
+        " with @zray.method(deduplicate=False) if a call may run twice. Otherwise make the call"
+        " in a task whose result is small",
+        actor_id=route.actor.hex(),
+        reason=reason,
+    )
 
 
 def _digest_of(

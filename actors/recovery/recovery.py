@@ -166,6 +166,7 @@ class Recovery:
         """Return the processes and origins for which the journal keeps something (any thread)."""
         parts, table = self.parts, self.parts.deduplicator.table
         processes = {*parts.replies.recovered, *parts.replies.expired, *self.log.pins.refusals}
+        processes.update(parts.timers.senders.watched)
         origins = {each.origin for each in [*parts.attempts.earlier.values()]}
         return {*processes, *origins, *map(origin_of, table.parent_ids())} - {b""}
 
@@ -175,6 +176,7 @@ class Recovery:
         table.remove_parents([each for each in table.parent_ids() if origin_of(each) in gone])
         parts.attempts.earlier.forget(gone)
         parts.replies.forget(gone)
+        parts.timers.senders.on_gone(gone)
         for each in self.log.pins.refusals.keys() & gone:
             del self.log.pins.refusals[each]
 
@@ -204,6 +206,9 @@ class Recovery:
     def answer(self, reply: Reply) -> None:
         self.parts.checkpointer.watchdog.commit_if_lent()
         self.commits.answer([reply])
+
+    def replacing_timer(self, timer_id: bytes, function: Callable[..., Any]) -> Callable[..., Any]:
+        return self.timers.replacing(timer_id, function)
 
     def owns_timer(self, timer: Timer) -> bool:
         return self.timers.owns(timer)

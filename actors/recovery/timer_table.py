@@ -8,41 +8,53 @@ are due together share one such call, and so one commit.
 
 The journal has due times on the actor's own clock (actors/methods/timer_clock.py). A timer that
 came due while its actor was down fires once, at the restart.
+
+The table also has the *kept* timers of other senders (zray/client/call_timers.py). Such a timer
+waits beyond its due time for its sender's own call, unless that sender is gone.
 """
 
 import time
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
-from functools import partial
+from functools import partial, wraps
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
+from zray.actor import ActorMethod
 from zray.client.call_timers import Timer
 from zray.compat.legacy_calls import called_key
+from zray.interrupts.reentrancy import calls_user_code
 from zray.journal.checkpoints import TIMERS, Checkpoint, ClockMark, TimerRecord
 from zray.journal.journal_reader import JournaledCall
 from zray.protocol import knobs
 from zray.protocol.ids import ObjectId
-from zray.protocol.method_names import name_of
+from zray.protocol.method_names import (
+    END_TIMER,
+    KEPT_TIMER,
+    TIMER_ID,
+    KeptTimer,
+    name_of,
+    options_of,
+)
 from zray.protocol.sweep import Sweep
 from zray.refs import restore
 from zray.serialization.instance_state import StateCodec
 from zray.session.routes import ActorRoute, from_timer
 from zray.supervision import watch_route
 
+from .. import current_task
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from ..methods.timer_clock import TimerClock
 from .ledger import Ledger
 from .object_archive import Ref
+from .timer_senders import TimerSenders
 
 if TYPE_CHECKING:
-    from zray.actor import ActorMethod
-
     from .outgoing_calls import OutgoingCalls
 
-_FIRE, _END = "__zray_timer__", "__zray_end_timer__"
+_FIRE, _END = "__zray_timer__", END_TIMER
 TIMER_LABEL = "timer"
 """The label of the INTERACTION record of a new timer."""
 _TICKS_MAX = knobs.tunes(256, tiny=2)
@@ -58,6 +70,8 @@ class TimerCall(NamedTuple):
     kwargs: dict[str, Any]
     watched: ActorMethod | None
     """A weak method of the actor whose end fires the timer, if there is one."""
+    kept_id: ObjectId = b""
+    """The id that the sender has given to a kept timer. Other payloads lack this field."""
 
     def fire(self, *ends: Any) -> Ref | None:
         """Make the call, after the ActorEnd of a watch. Return None if its receiver is full."""
@@ -67,6 +81,13 @@ class TimerCall(NamedTuple):
         except errors.PendingCallsLimitError:
             return None
         return result
+
+
+def missing_timer_error(method: str) -> errors.CallRecoveryError:
+    """Return the error of a delayed call whose kept timer has fired."""
+    reason = "the receiver has made the call itself, because its sender had died or was late"
+    text = f"this delayed call of {method} has no result, and does not run again: {reason}"
+    return errors.CallRecoveryError(text, reason=reason)
 
 
 def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> list[TimerRecord]:
@@ -82,6 +103,8 @@ def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> li
                 for each in timers
                 if each.id not in call.arguments or (each.period_s and method == _FIRE)
             ]
+        if (kept_id := options_of(call.method).get(TIMER_ID)) and not call.is_cancelled:
+            timers = [each for each in timers if each.id != kept_id]
         for label, result in call.interactions:
             if label == TIMER_LABEL:
                 timer_id, due, *added = result
@@ -91,7 +114,18 @@ def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> li
 
 
 class _JournaledTimer(Timer):
-    __slots__ = ("due", "id", "inputs", "key", "next_due", "payload", "request", "table", "watched")
+    __slots__ = (
+        "due",
+        "id",
+        "inputs",
+        "kept_id",
+        "key",
+        "next_due",
+        "payload",
+        "request",
+        "table",
+        "watched",
+    )
     counts_suspend = True
 
     def __init__(self, table: TimerTable, period_s: float | None, due: float) -> None:
@@ -101,13 +135,14 @@ class _JournaledTimer(Timer):
         """The due time for which this incarnation has scheduled its next tick."""
         self.id, self.payload, self.inputs = b"", b"", list[Ref]()
         self.watched: tuple[ActorRoute, bytes | None] | None = None
+        self.kept_id = b""
         self.key: bytes | None = None
         """The packed key that it calls, if a migrated shard has it."""
         self.request = 0
         """The number of its last __zray_timer__ call; -1 while that waits to be sent."""
 
     def set_payload(self, payload: Sequence[Any]) -> None:
-        method, args, _kwargs, watched = TimerCall(*payload)
+        method, args, _kwargs, watched, self.kept_id = TimerCall(*payload)
         encoded = self.table.codec.dumps(payload)
         self.payload, self.inputs = b"".join(encoded.parts), [*encoded.refs]
         self.route, self.method_name = method._route, method._name
@@ -151,6 +186,7 @@ class TimerTable:
         self._due: deque[_JournaledTimer] = deque()
         """The timers whose __zray_timer__ calls wait to be sent."""
         self._is_started = False
+        self.senders = TimerSenders(context.runtime)
         self.clock = TimerClock(instance.epoch, instance.born_at)
 
     @property
@@ -180,7 +216,7 @@ class TimerTable:
             self.clock.restore(ClockMark(*added[1]))
         timer = _JournaledTimer(self, period_s, due)
         timer.set_payload(payload)
-        ref = self._register(timer, timer_id, timer_id)
+        ref = self._register(timer, timer_id or timer.kept_id, timer_id)
         if self._is_started:
             self._schedule(timer)
         return ref, (timer.id, due, period_s, tuple(self.clock.mark()))
@@ -240,6 +276,48 @@ class TimerTable:
             self._remove(timer_id)
             self._runtime.call_timers.finish(timer, error)
 
+    def kept_call(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[TimerCall, KeptTimer]:
+        """Return the timer that the running __zray_keep_timer__ call asks for, and its call."""
+        running = current_task.current()
+        assert running is not None
+        assert not isinstance(running.method, list)
+        kept = KeptTimer(*options_of(running.method)[KEPT_TIMER])
+        spec = name_of(kept.method), kept.returns, kept.retries, ""
+        method = ActorMethod(self._runtime, None, self.own_route(), *spec, timeout_s=kept.timeout_s)
+        method._call_name = kept.method
+        self.senders.watch(kept.id)
+        return TimerCall(method, args, kwargs, None, kept.id), kept
+
+    def keep(self, /, *args: Any, **kwargs: Any) -> ObjectId:
+        """Store the timer of a caller, and return its id. This is __zray_keep_timer__."""
+        call, kept = self.kept_call(args, kwargs)
+        recorder = self._runtime.hooks.recorder
+        assert recorder is not None
+        recorder.set_timer((*call,), kept.delay_s, None)
+        return kept.id
+
+    def replacing(self, timer_id: ObjectId, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap the method of a delayed call, so that it runs in place of its kept timer."""
+        began_in = b""  # A call with retry_exceptions comes here several times.
+
+        @wraps(function)
+        @calls_user_code
+        def call(*args: Any, **kwargs: Any) -> Any:
+            nonlocal began_in
+            running, timer = self._instance.running, self._timers.get(timer_id)
+            if began_in != running.task_id and (timer is None or timer.result is not None):
+                raise missing_timer_error(running.name)
+            began_in = running.task_id
+            try:
+                return function(*args, **kwargs)
+            finally:  # The checkpoint of earlier calls must have the timer until this one ends.
+                if timer is not None:
+                    self.end(timer_id, self._runtime.call_timers.cancelled_outcome(timer))
+
+        return call
+
     def end_for_key(self, key: bytes, held: Container[object]) -> None:
         """End the timers of a migrated shard that call a key, or whose numbers its state holds.
 
@@ -262,10 +340,17 @@ class TimerTable:
         self._timers.pop(timer_id, None)
         self._fired.pop(timer_id, None)
         self._changed[timer_id] = None
+        self.senders.discard(timer_id)
 
     # -- From the background ---------------------------------------------------------------------
 
     def request_call(self, timer: _JournaledTimer) -> None:
+        if timer.kept_id and not self.senders.is_gone(timer.kept_id):
+            self.senders.wait(timer.kept_id, timer.due, partial(self._queue_call, timer))
+        else:
+            self._queue_call(timer)
+
+    def _queue_call(self, timer: _JournaledTimer) -> None:
         if timer.request >= 0 and timer.request not in self._runtime.session.actors.by_number:
             timer.request = -1
             self._due.append(timer)
@@ -366,6 +451,8 @@ class TimerTable:
 
     def _schedule(self, timer: _JournaledTimer) -> None:
         timers, timer.next_due = self._runtime.call_timers, timer.due
+        if timer.kept_id:
+            self.senders.watch(timer.kept_id)
         if timer.watched is not None:
             timers.schedule_on(timer, watch_route(self._runtime, *timer.watched))
         else:

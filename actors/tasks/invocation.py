@@ -68,9 +68,15 @@ class TaskInvoker:
                 value = invoke(task_class.function, args, kwargs)
             else:
                 value = self._call_with_retries(running, task_class, data, args, kwargs)
+            if running.unchecked_calls is not None:
+                self._check_calls(running)
             return self.values.make_outcome(value, running.submitter, running.number)
         except BaseException as error:
             return self.error_outcome(running, error)
+
+    def _check_calls(self, running: Execution) -> None:
+        calls, running.unchecked_calls = running.unchecked_calls, None
+        calls.check()
 
     def _call_with_retries(
         self,
@@ -144,6 +150,9 @@ class TaskInvoker:
                 value = self._call(running, task_class, args, kwargs)
             else:
                 value = self._call_with_retries(running, task_class, data, args, kwargs)
+            if running.unchecked_calls is not None:
+                self._yielded = []  # A refusal fails all results.
+                self._check_calls(running)
         except BaseException as error:
             value = self._yielded
             failed = [self.error_outcome(running, error)] * (max(1, returns) - len(value))
@@ -169,6 +178,7 @@ class TaskInvoker:
 
         Raises WorkerExitError, or the error itself if the task must go back to its scheduler.
         """
+        running.unchecked_calls = None
         if error is self.context.load_error:
             raise error
         if isinstance(error, SystemExit):

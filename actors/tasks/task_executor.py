@@ -19,6 +19,7 @@ from zray.client.task_context import Execution, ExecutionInfo
 from zray.errors import SerializationError
 from zray.host.paths import printable
 from zray.protocol import knobs, messages, outcome
+from zray.protocol.arguments import ancestry_in
 from zray.protocol.ids import node_of
 from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US, RESULT_DELAY_MAX_US
 from zray.protocol.packing import packer
@@ -244,7 +245,7 @@ class TaskExecutor:
             if work.mode == MODE_MAP:
                 batch_id = (work.client, work.first)
                 cached_map, items = self._items
-                if cached_map != batch_id:
+                if cached_map != batch_id or (work.is_retry and type(items) is tuple):
                     items = self._load_items(work)
                     self._items = (batch_id, items)
                 return items
@@ -285,7 +286,9 @@ class TaskExecutor:
         except SerializationError as error:
             self.context.load_failed(error)
             raise
-        is_bulk = not task_class.runs_singly and task_class.retry_types is None
+        ancestry = ancestry_in(work.payload)
+        is_retry = work.is_retry or (ancestry is not None and ancestry.is_retry)
+        is_bulk = not (task_class.runs_singly or is_retry) and task_class.retry_types is None
         return items if is_bulk else [blob.to_bytes(blob.encode((item,))) for item in items]
 
     @property

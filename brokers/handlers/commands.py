@@ -157,6 +157,7 @@ def _run(node: Node, command: scheduling.Run) -> None:
             list(command.gpu_ids),
             [],
             command.is_first,
+            work.is_retry,
         ),
         payloads=(arguments,),
         send_by=command.send_by,

@@ -77,6 +77,7 @@ class TaskRetries:
         for position, work in reversed(list(enumerate(outstanding))):
             is_blamed = position == 0 and culprit is None and not worker.blameless
             runs_once = work.task_class.runs_once
+            work.is_retry = not runs_once
             if task_log is not None and runs_once:
                 # Count the crashes: an error between two tasks could kill every worker that gets
                 # this range.

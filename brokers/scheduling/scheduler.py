@@ -252,6 +252,7 @@ class Scheduler:
             work.one_at_a_time = (
                 row.retries == 0 and not task_class.runs_once
             ) or work.scheduling_key.throttle == TRIAL
+            work.is_retry = row.is_retry
             work.submitted_at = self.state.now
             work.nested = nested
             work.stage = min(row.stage, STAGE_MAX) if has_stages else 0

@@ -209,6 +209,7 @@ class Range:
         "crashes",
         "first",
         "high",
+        "is_retry",
         "low",
         "mode",
         "near",
@@ -245,6 +246,8 @@ class Range:
         self.mode = mode
         self.payload = payload
         self.retries = retries
+        self.is_retry = False
+        """An earlier attempt of the tasks may have started."""
         self.one_at_a_time = False
         """The tasks are dispatched one at a time, so that a crash can be blamed on the right task.
         """
@@ -308,6 +311,7 @@ class Range:
             self.retries,
         )
         part.one_at_a_time = self.one_at_a_time
+        part.is_retry = self.is_retry
         part.crashes = self.crashes
         part.scheduling_key = self.scheduling_key
         part.record = self.record

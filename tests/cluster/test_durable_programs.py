@@ -233,6 +233,73 @@ slow.work.remote(600)
     assert "'slow' ends without a last checkpoint (it is busy)" in err
 
 
+BACKLOGS = """
+import asyncio
+
+class Ledger:
+    def __init__(self, _key=None):
+        self.count = 0
+    def add(self, seconds):
+        time.sleep(seconds)
+        self.count += 1
+    def read(self):
+        return self.count
+
+class AsyncLedger(Ledger):
+    async def add(self, seconds):
+        await asyncio.sleep(seconds)
+        self.count += 1
+
+ledgers = [create(Ledger, name) for name in ("first", "second", "slow")]
+for cls in (Ledger, AsyncLedger):
+    ledgers.append(zray.KeyedActors(cls, name=cls.__name__, shards=1, durable="state")["a"])
+show(zray.get([each.read.remote() for each in ledgers]))
+for ledger, (count, seconds) in zip(ledgers, {backlogs}):
+    for _ in range(count):
+        ledger.add.remote(seconds)
+"""
+
+
+def test_the_exit_waits_for_the_backlog_of_each_actor_and_shard(place):
+    backlogs = [(25, 0.1), (50, 0.1), (2, 2.5), (50, 0.1), (70, 0.1)]
+    run(place, BACKLOGS.format(backlogs=backlogs), "state", ends="normally")
+    assert run(place, BACKLOGS.format(backlogs=[]), "state") == "[25, 50, 2, 50, 70]"
+
+
+DELAYED = """
+class Cart:
+    def __init__(self, _key=None):
+        self.events = []
+    def add(self, event):
+        self.events.append(event)
+    def read(self):
+        return self.events
+
+carts = [create(Cart, "cart"), zray.KeyedActors(Cart, name="carts", shards=1, durable="state")["a"]]
+"""
+SETS_TIMERS = """
+for cart in carts:
+    zray.get(cart.add.options(after=0).remote("at once"))
+    zray.cancel(cart.add.options(after=2).remote("cancelled"))
+    cart.add.options(after=2.1).remote(event="last")
+    cart.add.options(after=2).remote(zray.put("first"))
+show(zray.get([cart.read.remote() for cart in carts]))
+"""
+AWAITS_TIMERS = """
+while any("last" not in each for each in zray.get([cart.read.remote() for cart in carts])):
+    time.sleep(0.05)
+show(zray.get([cart.read.remote() for cart in carts]))
+"""
+
+
+@pytest.mark.parametrize("ends", ["normally", "killed"])
+@MODES
+def test_a_delayed_call_survives_the_program_that_has_made_it(place, recovery, ends):
+    assert run(place, DELAYED + SETS_TIMERS, recovery, ends=ends) == str([["at once"]] * 2)
+    events = run(place, DELAYED + AWAITS_TIMERS, recovery, ends="normally")
+    assert events == str([["at once", "first", "last"]] * 2)
+
+
 CARTS = """
 @dataclasses.dataclass
 class Item:

@@ -7,6 +7,7 @@ import signal
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import redirect_stderr
+from itertools import repeat
 
 import numpy as np
 import pytest
@@ -57,12 +58,17 @@ class Ledger:
     def push(self, gradient):
         self.rows.append(len(gradient))
 
+    @zray.method(deduplicate=False)
+    def push_any(self, gradient):
+        self.rows.append(len(gradient))
+
     def weights(self, step):
         return np.full(500_000, float(step))
 
     def all(self):
         return sorted(self.rows)
 
+    @zray.method(deduplicate=False)
     def pid(self):
         return os.getpid()
 
@@ -149,8 +155,8 @@ def test_bookings_in_another_order_happen_once(node, tmp_path, kind, way):
             return zray.get([ledger.book.remote(identity.remote(each)) for each in items])
         return zray.get([getattr(ledger, way).remote(each) for each in items])
 
-    assert retried(tmp_path, work, "ab", "cadba") == [None] * 5
-    assert zray.get(ledger.all.remote()) == [*"aabcd"]
+    assert retried(tmp_path, work, "aab", "aba") == [None] * 3
+    assert zray.get(ledger.all.remote()) == [*"aab"]
 
 
 @zray.remote(num_cpus=0, max_retries=0)
@@ -167,7 +173,7 @@ def test_claims_and_nested_calls_outlast_restarts_of_the_receiver(node, tmp_path
         for each in items:
             zray.get(crash.remote(ledger) if each == "!" else ledger.pass_on.remote(each, other))
 
-    retried(tmp_path, work, "ab!", "c!ad!b!a")
+    retried(tmp_path, work, "ab!", "b!a!cd!a")
     assert zray.get(other.all.remote()) == [*"aabcd"]
 
 
@@ -222,7 +228,7 @@ def test_keyword_arguments_count_in_any_order(node, tmp_path):
     def work(calls):
         zray.get([ledger.pass_on.remote(**each) for each in calls])
 
-    second = [{"other": other, "item": each} for each in "ba"]
+    second = [{"other": other, "item": each} for each in "ab"]
     retried(tmp_path, work, [{"item": "a", "other": other}], second)
     assert zray.get(other.all.remote()) == [*"ab"]
 
@@ -247,37 +253,167 @@ def test_streams_are_matched_in_any_order(node, tmp_path, kind):
     assert zray.get(ledger.all.remote()) == [*"abc"]
 
 
-@pytest.mark.parametrize(("method", "size"), [("echo", 1), ("book", 300_000)])
-def test_a_call_that_cannot_be_deferred_ends_with_an_error(node, tmp_path, method, size):
-    ledger = create("state")
+@pytest.mark.parametrize("method", ["echo", "book", "book_all"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_call_with_other_arguments_is_refused(node, tmp_path, kind, method):
+    ledger = create(kind)
 
     def work(items):
-        return [zray.get(getattr(ledger, method).remote(each * size)) for each in items]
+        return [zray.get(getattr(ledger, method).remote(each)) for each in items]
 
-    with pytest.raises(errors.CallRecoveryError):
-        retried(tmp_path, work, "ab", "cdab")
+    with pytest.raises(errors.CallRecoveryError, match=r"@zray.method\(deduplicate=False\)"):
+        retried(tmp_path, work, "ab", "cde")
     assert zray.get(ledger.all.remote()) == [*"ab"]
 
 
-@pytest.mark.parametrize("size", [3, 500_000])
-def test_random_gradients_are_pushed_once(node, tmp_path, size):
-    ledger = create("replay")
-
-    def work(count):
-        zray.get([ledger.push.remote(np.random.default_rng().random(size)) for _ in range(count)])
-
-    retried(tmp_path, work, 3, 5)
-    assert zray.get(ledger.all.remote()) == [size] * 5
-
-
-def test_a_retry_that_calls_another_method_goes_on_with_new_calls(node, tmp_path):
+def test_a_refused_call_is_refused_again_and_also_after_another_method(node, tmp_path):
     ledger = create("state")
 
-    def work(items):
-        zray.get([(ledger.book if each == "x" else ledger.echo).remote(each) for each in items])
+    def work(is_first):
+        if is_first:
+            return zray.get(ledger.book.remote("a"))
+        zray.get(ledger.echo.remote("x"))
+        for _ in range(3):
+            with pytest.raises(errors.CallRecoveryError):
+                zray.get(ledger.book.remote("b"))
+        return "caught"
 
-    retried(tmp_path, work, "ab", "xcb")
-    assert zray.get(ledger.all.remote()) == [*"abcx"]
+    assert retried(tmp_path, work, True, False) == "caught"
+    assert zray.get(ledger.all.remote()) == [*"ax"]
+
+
+def pair(*arguments):
+    return attempts.__wrapped__(*arguments), 2
+
+
+def stream(*arguments):
+    yield attempts.__wrapped__(*arguments)
+
+
+SUBMISSIONS = {
+    "task": lambda *arguments: attempts.remote(*arguments),
+    "endless retries": lambda *arguments: attempts.options(max_retries=-1).remote(*arguments),
+    "map": lambda *given: zray.remote(lambda _: attempts.__wrapped__(*given)).map(range(1))[0],
+    "two results": lambda *arguments: zray.remote(num_returns=2)(pair).remote(*arguments)[1],
+    "stream": lambda *arguments: [*zray.remote(stream).remote(*arguments)][-1],
+}
+
+
+@pytest.mark.parametrize("submission", SUBMISSIONS)
+@pytest.mark.parametrize("kind", ["state", "key"])
+def test_a_refusal_that_nobody_reads_fails_the_task(node, tmp_path, kind, submission):
+    ledger = create(kind)
+
+    def work(item):
+        ref = ledger.book.options(num_returns=int(item == "a")).remote(item)
+        return ref is None or zray.get(ref)
+
+    with pytest.raises(errors.CallRecoveryError, match="other arguments"):
+        zray.get(SUBMISSIONS[submission](tmp_path, work, "a", "b"), timeout=90)
+    assert zray.get(ledger.all.remote()) == ["a"]
+
+
+def test_an_unread_refusal_fails_a_task_whose_leased_worker_has_died(node, tmp_path):
+    ledger, task = create("state"), attempts.options(max_retries=-1, name="leased")
+    (tmp_path / "died").touch()
+    for _ in range(200):
+        zray.get(task.remote(tmp_path, len, "", ""))
+    (tmp_path / "died").unlink()
+
+    def work(item):
+        ref = ledger.book.remote(item)
+        return item == "b" or zray.get(ref)
+
+    with pytest.raises(errors.CallRecoveryError):
+        zray.get(task.remote(tmp_path, work, "a", "b"), timeout=90)
+
+
+def test_a_retry_does_not_wait_for_the_actor_that_waits_for_it(node, tmp_path):
+    def submit(_self):
+        me = zray.get_runtime_context().current_actor
+        return retried(tmp_path, lambda item: me.add.remote(item) is not None, "a", "a")
+
+    runner = durable_methods.create("state")
+    assert durable_methods.get(runner.run.remote(submit))
+    wait_until(lambda: durable_methods.get(runner.read.remote()) == [True, "a"])
+
+
+@pytest.mark.parametrize("size", [3, 500_000])
+@pytest.mark.parametrize("kind", ["replay", "key"])
+def test_each_random_gradient_is_pushed_without_deduplication(node, tmp_path, kind, size):
+    push = create(kind).push_any.options(name="push")
+    ledger = create(kind)
+
+    def work(count):
+        for method in (push, ledger.push_any):
+            zray.get([method.remote(np.random.default_rng().random(size)) for _ in range(count)])
+
+    retried(tmp_path, work, 3, 5)
+    assert zray.get(ledger.all.remote()) == [size] * 8
+    assert "__zray_repeatable__" not in dir(ledger)
+    with pytest.raises(errors.OptionError, match=r"set it in @zray\.method"):
+        ledger.push.options(deduplicate=False)
+
+
+def test_the_declaration_also_holds_for_a_handle_from_before_an_upgrade(node, tmp_path):
+    class Declared(Ledger):
+        @zray.method(deduplicate=False)
+        def book(self, item):
+            super().book(item)
+
+    ledger = create("state")
+    earlier = ledger.book
+    zray.upgrade(ledger, Declared)
+    retried(tmp_path, lambda items: zray.get([*map(earlier.remote, items)]), "ab", "ca")
+    assert zray.get(ledger.all.remote()) == [*"aabc"]
+
+
+@zray.remote(num_cpus=0)
+def book_in_child(ledger, item, depth=0):
+    if depth:
+        return zray.get(book_in_child.remote(ledger, item, depth - 1))
+    return zray.get(ledger.echo.remote(item))
+
+
+CHILDREN = {
+    "tasks": lambda ledger, items: [book_in_child.remote(ledger, each) for each in items],
+    "at most once": lambda ledger, items: [
+        book_in_child.options(max_retries=0).remote(ledger, each) for each in items
+    ],
+    "grandchildren": lambda ledger, items: [book_in_child.remote(ledger, x, 2) for x in items],
+    "map of calls": lambda ledger, items: book_in_child.map(repeat(ledger), items, repeat(0)),
+    "map of values": lambda ledger, items: zray.remote(
+        lambda item: zray.get(ledger.echo.remote(item))
+    ).map(items),
+}
+
+
+@pytest.mark.parametrize("children", CHILDREN)
+@pytest.mark.parametrize("kind", ["replay", "key"])
+def test_the_children_of_a_retry_get_the_replies_of_the_earlier_ones(
+    node, tmp_path, kind, children
+):
+    ledger = create(kind)
+
+    def work(items):
+        replies = zray.get([*CHILDREN[children](ledger, items)])
+        zray.get(identity.remote(ledger.pid.options(after=0.3).remote()))  # The workers are idle.
+        return replies
+
+    assert retried(tmp_path, work, "aab", "aabac") == [*"aabac"]
+    assert zray.get(ledger.all.remote()) == [*"aaabc"]
+
+
+def test_a_child_of_a_retry_fails_if_its_unread_call_is_refused(node, tmp_path):
+    ledger = create("state")
+
+    def book(item):
+        ref = ledger.book.remote(item)
+        return item == "b" or zray.get(ref)
+
+    with pytest.raises(errors.CallRecoveryError, match="other arguments"):
+        retried(tmp_path, lambda items: zray.get(zray.remote(book).map(items)), "a", "b")
+    assert zray.get(ledger.all.remote()) == ["a"]
 
 
 @pytest.mark.parametrize("kind", ["replay", "key"])

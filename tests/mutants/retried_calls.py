@@ -4,18 +4,25 @@ from tests.mutants.fault import Fault
 
 RETRIED_CALLS = (
     Fault(
-        "retry: a deferred call never runs",
+        "retry: a call with other arguments runs",
         "actors/recovery/call_matching.py",
-        "if position not in self._redeemed:",
-        "if False:",
+        "if candidates := self._unclaimed.get(callee):",
+        "if candidates := None:",
         "tests/actors/recovery/test_dedup_table.py",
     ),
     Fault(
-        "retry: a call gets the reply to other arguments",
-        "actors/recovery/call_matching.py",
-        "if is_none and may_defer:",
-        "if may_defer:",
-        "tests/cluster/test_retried_calls.py -k cannot_be_deferred",
+        "retry: an unread refusal lets the task succeed",
+        "brokers/scheduling/retries.py",
+        "work.is_retry = not runs_once",
+        "pass",
+        "tests/cluster/test_retried_calls.py -k nobody_reads",
+    ),
+    Fault(
+        "retry: a child finishes without the receipts of its ancestors",
+        "actors/recovery/idempotent_calls.py",
+        "if attempt.ancestors:",
+        "if False:",
+        "tests/cluster/test_retried_calls.py -k replay-tasks",
     ),
     Fault(
         "retry: the values of references do not count",
@@ -48,8 +55,8 @@ RETRIED_CALLS = (
     Fault(
         "retried calls: a match by the order alone is silent",
         "actors/recovery/deduplication.py",
-        "self._warn(call, _BY_ORDER)",
-        "pass",
+        "is Verdict.REPEAT and not is_known:",
+        "is None:",
         "tests/cluster/test_retried_calls.py -k order_alone",
     ),
 )

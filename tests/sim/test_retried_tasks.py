@@ -6,6 +6,7 @@ import zray
 from tests.sim.programs import await_note, call, getpid, is_noted, near, note, note_once
 from tests.sim.scenario import scenario
 from zray.client import global_state
+from zray.errors import CallRecoveryError
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -17,6 +18,10 @@ class Ledger:
     def book(self, row):
         self.rows.append(row)
         return self.rows
+
+    @zray.method(deduplicate=False)
+    def count(self):
+        return len(self.rows)
 
     def parents(self):
         (instance,) = global_state.runtime().hooks.worker.actors.instances.values()
@@ -66,20 +71,54 @@ def test_an_actor_forgets_the_tasks_of_a_remote_submitter(cluster, options):
         cluster.run_until(lambda: not zray.get(ledger.parents.remote()), 10)
 
 
+def book_in_child(ledger):
+    return zray.get(call.remote(book, ledger))
+
+
+def count(ledger):
+    zray.get(ledger.__ray_ready__.remote())
+    return zray.get(ledger.count.remote())
+
+
+@pytest.mark.parametrize("work", [book, book_in_child, count])
 @scenario
-def test_a_reconstruction_warns_that_it_calls_again(cluster, monkeypatch):
-    warnings = []
-    monkeypatch.setattr("zray.actors.recovery.idempotent_calls.warn_once", warnings.append)
+def test_a_reconstruction_calls_only_methods_without_deduplication(cluster, work):
     home, away = cluster.start(2), cluster.start(2)
     note("return")
     with cluster.driver(home):
         ledger = zray.remote(Ledger).options(recovery="state", **near(home)).remote()
-        large = call.options(**near(away)).remote(lambda: (book(ledger), bytes(8 << 20)))
+        large = call.options(**near(away)).remote(lambda: (work(ledger), bytes(8 << 20)))
         zray.wait([large], fetch_local=False)
-        assert not warnings
+        cluster.sleep(3)
         cluster.kill(away)
-        zray.get(large)
-        assert "because its result was lost" in warnings[0]
+        if work is count:
+            assert zray.get(large)[0] == 0
+            return
+        with pytest.raises(CallRecoveryError, match="because a result was lost"):
+            zray.get(large)
+        assert zray.get(ledger.count.remote()) == 1
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+@scenario
+def test_an_actor_keeps_the_calls_of_a_child_until_its_ancestors_have_finished(cluster, is_remote):
+    def parent(ledger):
+        zray.get(call.options(**placement).remote(lambda: zray.get(ledger.book.remote("a"))))
+        note("child has finished")
+        await_note("return")
+
+    home = cluster.start(3)
+    away = cluster.start(2) if is_remote else home
+    placement = near(away, soft=False)
+    with cluster.driver(home):
+        ledger = zray.remote(Ledger).options(recovery="state", num_cpus=0).remote()
+        ref = call.options(**near(home)).remote(lambda: zray.get(call.remote(parent, ledger)))
+        await_note("child has finished")
+        cluster.sleep(2)
+        assert zray.get(ledger.parents.remote()) == 1
+        note("return")
+        zray.get(ref)
+        cluster.run_until(lambda: not zray.get(ledger.parents.remote()), 20)
 
 
 @pytest.mark.parametrize("recovery", ["state", "replay"])

@@ -39,9 +39,14 @@ from zray.client.runtime_env import env_vars_for, portable_options
 from zray.dag import ClassNode
 from zray.errors import ActorExit
 from zray.options.table import ActorOptions, MethodOptions, holds_devices
-from zray.protocol import knobs
+from zray.protocol import knobs, version
 from zray.protocol.limits import OPTION_BYTES_MAX as OPTION_BYTES_MAX  # A released name.
-from zray.protocol.method_names import READ_ONLY_GROUP, SHARD_CODE
+from zray.protocol.method_names import (
+    READ_ONLY_GROUP,
+    REPEATABLE_METHODS,
+    REPEATABLE_SINCE,
+    SHARD_CODE,
+)
 from zray.protocol.specs import JOURNALED, ActorSpec, Lifecycle, MethodSpec, RestartSpec
 from zray.remote_function import (
     CalledWithOptions,
@@ -100,6 +105,7 @@ class ClassInfo:
                 self.methods[name] = spec._replace(concurrency_group=group)
             self.methods[SHARD_CODE] = MethodSpec(1, _DEFAULT, "")
             return
+        repeatable: list[str] = []
         for name, member in inspect.getmembers(cls, callable):
             if inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member):
                 self.asynchronous = True
@@ -110,6 +116,8 @@ class ClassInfo:
             parsed: MethodOptions = getattr(member, METHOD_OPTIONS, None) or MethodOptions.parse({})
             if parsed.read_only:
                 self.read_only.add(name)
+            if parsed.deduplicate is False:
+                repeatable.append(name)
             self.methods[name] = MethodSpec(
                 returns_of(parsed.num_returns, member),
                 _DEFAULT if parsed.max_task_retries is None else parsed.max_task_retries,
@@ -117,6 +125,8 @@ class ClassInfo:
                 parameters_of(cls, name),
                 parsed.timeout,
             )
+        if repeatable:
+            self.methods[REPEATABLE_METHODS] = MethodSpec(1, _DEFAULT, "", " ".join(repeatable))
 
     def method_specs(self, options: ActorOptions) -> dict[str, MethodSpec]:
         """Return the methods of an actor that is to start. Raises OptionError."""
@@ -126,6 +136,9 @@ class ClassInfo:
                 " stored state to read",
                 option="read_only",
             )
+        if REPEATABLE_METHODS in self.methods and version.in_use() < REPEATABLE_SINCE:
+            text = version.too_new("deduplicate=False", REPEATABLE_SINCE, version.in_use())
+            raise errors.OptionError(text, option="deduplicate")
         default = options.max_task_retries
         return {
             name: spec._replace(max_retries=default) if spec.max_retries == _DEFAULT else spec

@@ -19,13 +19,13 @@ from zray.client.ray_ids import ActorID
 from zray.client.task_context import running_step
 from zray.dag import ClassMethodNode
 from zray.options.table import MethodOptions
-from zray.protocol import knobs, method_names
+from zray.protocol import knobs, method_names, version
 from zray.protocol.codec import convert
 from zray.protocol.deadlines import Deadline
 from zray.protocol.method_names import MethodField
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.sizes import check_option_size
-from zray.protocol.specs import DurableSpec, MethodSpec
+from zray.protocol.specs import DurableSpec, MethodSpec, is_repeatable
 from zray.refs import ObjectRef, restore
 from zray.remote_function import (
     REFUSALS,
@@ -45,6 +45,7 @@ _SYSTEM_METHODS: dict[str, MethodSpec] = {
 """The methods that every actor has. They wait for __init__, call a function with the instance, and
 exit gracefully."""
 _KEPT_OVERRIDES = dict.fromkeys(("key", "dynamic", "only", "retries"), "") | {
+    method_names.REPEATABLE: "",
     "name": "name",
     "backlog": "_generator_backpressure_num_objects",
     "retry": "retry_exceptions",
@@ -211,12 +212,34 @@ class ActorMethod(CalledWithOptions):
         options = (self._returns, self._retries, self._timeout_s)
         target = Target(self._route, self._name, self._call_name, *options)
         ends = () if watch is None else (watch(),)
+        kept = None
+        if every_s is None and not ends and self._may_keep_timer():
+            kept = runtime.actors.encode(self._route, args, kwargs)
+            args, kwargs = (kept,), {}
         ref = timers.add(timer := PreparedCall(runtime, target, (*ends, *args), kwargs, every_s))
+        if kept is not None:
+            try:
+                timer.keep(self._call, kept, delay_s)
+            except BaseException:
+                timers.cancel(timer)
+                raise
         if ends:
             timers.schedule_on(timer, *ends)
         else:
             timers.schedule(timer, time.monotonic() + delay_s)
         return ref
+
+    def _may_keep_timer(self) -> bool:
+        """Return whether the receiver stores a delayed call, which then outlives this process."""
+        runtime, route = self._runtime, self._route
+        return (
+            route.durable is not None
+            # A journaled actor sets its unstored timers again in each incarnation.
+            and runtime.hooks.recorder is None
+            and self._group != method_names.READ_ONLY_GROUP
+            and not (route.data_only or runtime.actors.sends_data_only)
+            and version.in_use() >= method_names.KEEP_TIMER_SINCE
+        )
 
     def _in_current_session(self) -> ActorMethod | None:
         """Return a method that calls the name's holder, if this one's session has been replaced."""
@@ -298,7 +321,8 @@ class ActorMethod(CalledWithOptions):
             ("stall_timeout",), "protects the actor's other callers: set it in @zray.method"
         )
         parsed.refuse(
-            ("may_block", "read_only"), "describes the method's code: set it in @zray.method"
+            ("may_block", "read_only", "deduplicate"),
+            "describes the method's code: set it in @zray.method",
         )
         returns = (
             self._returns if parsed.num_returns is None else returns_of(parsed.num_returns, None)
@@ -446,7 +470,9 @@ class ActorHandle:
             raise AttributeError(
                 text if name[:1] == "_" else f"{text}: {self._missing_method_hint(name)}"
             )
-        overrides = None if self._key is None else {"key": self._key}
+        overrides: dict[str, Any] = {} if self._key is None else {"key": self._key}
+        if is_repeatable(specs, name) and self._route.is_journaled:
+            overrides[method_names.REPEATABLE] = True
         method = ActorMethod(self._runtime, self._ref, self._route, name, *spec, None, overrides)
         if name not in SHADOWED:
             self.__dict__[name] = method  # Later lookups find it there, which saves 1 us per call.
@@ -533,7 +559,8 @@ class ActorHandle:
 
     def __dir__(self) -> list[str]:
         """List only the callable methods, for tab completion."""
-        return ["__init__", *_SYSTEM_METHODS, *self._specs.keys() - {method_names.SHARD_CODE}]
+        hidden = {method_names.SHARD_CODE, method_names.REPEATABLE_METHODS}
+        return ["__init__", *_SYSTEM_METHODS, *self._specs.keys() - hidden]
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ActorHandle) and (other._route.identity, other._key) == (

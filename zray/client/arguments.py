@@ -135,7 +135,7 @@ class Arguments:
             values, self.keepalive = blob.to_bytes(encoded), _ChargedRefs(self.keepalive, charge)
         else:
             values = self._write(encoded, client, slab, slab_bytes_min)
-        return _new(ArgumentRecord, (values, entries, nested, name, None))
+        return _new(ArgumentRecord, (values, entries, nested, name, None, None))
 
     def stored_bytes(self, record: ArgumentRecord) -> int:
         """Return the size of the parts that place() has copied into the store."""
@@ -186,7 +186,7 @@ def reference_arguments(
     This fast path for pipelines gives the same result as encode_arguments() and place().
     """
     if len(args) == 1 and type(ref := args[0]) is ObjectRef and ref.client is client:
-        return _new(ArgumentRecord, (SOLE_ENTRY, {}, {}, "", None)), {ref.key: _FIRST}
+        return _new(ArgumentRecord, (SOLE_ENTRY, {}, {}, "", None, None)), {ref.key: _FIRST}
     ref_args: RefArgs = {}
     values = [*args]
     for position, value in enumerate(args):
@@ -197,7 +197,7 @@ def reference_arguments(
             return None
     if not ref_args or len(data := _dumps(tuple(values), 5)) > INLINE_BYTES_MAX:
         return None
-    return _new(ArgumentRecord, (data, {}, {}, "", None)), ref_args
+    return _new(ArgumentRecord, (data, {}, {}, "", None, None)), ref_args
 
 
 def encode_arguments(

@@ -5,6 +5,10 @@ embedding loop sends an ordinary call, whose outcome becomes that of the placeho
 no reference to its target. It ends with its target, and with the process or actor that has set it.
 
 A journaled actor keeps its timers in its journal too (actors/recovery/timer_table.py).
+
+A durable receiver *keeps* a copy of any other sender's one-shot timer. A living sender still makes
+the call, which removes the copy in the same commit, and runs only if the copy exists. The receiver
+fires its copy if the sender is gone. So the call runs once, whichever process dies.
 """
 
 import threading
@@ -22,7 +26,7 @@ from zray.client import placeholders
 from zray.host.boot_clock import RESUME_CHECK_S, suspended_s
 from zray.protocol import knobs, outcome
 from zray.protocol.cancelled import task_cancelled
-from zray.protocol.ids import TASK_NUMBER_MAX
+from zray.protocol.ids import TASK_NUMBER_MAX, object_id
 from zray.refs import ObjectRef
 from zray.serialization.exceptions import encode_exception
 from zray.session.routes import ActorRoute, from_timer
@@ -74,6 +78,11 @@ class Timer(ABC):
         """The result of its call, once a timer without a period has sent that."""
 
     @property
+    def is_kept(self) -> bool:
+        """Whether the receiver has a copy, so that the timer outlives its sender."""
+        return False
+
+    @property
     def number(self) -> int:
         assert isinstance(self.ref.key, int)
         return self.ref.key
@@ -85,6 +94,10 @@ class Timer(ABC):
     def on_ending(self, _error: bytes) -> bool:
         """Return whether the timer may end now. Otherwise it calls CallTimers.finish() later."""
         return True
+
+    def on_cancelled(self) -> None:
+        """Take note of a zray.cancel(), before or after the call was sent."""
+        return
 
 
 class CallTimers:
@@ -156,16 +169,18 @@ class CallTimers:
     def schedule_on(self, timer: Timer, trigger: ObjectRef[Any]) -> None:
         """Have a timer fire when a reference is ready."""
         timer.trigger = trigger
-        self._when_ready(trigger, partial(self.schedule, timer, 0.0))
+        self.when_ready(trigger, partial(self.schedule, timer, 0.0))
 
     def on_sent(self, timer: Timer, result: ObjectRef[Any]) -> None:
         """Take note of a call that a timer has sent. The errors of periodic calls are logged."""
         timer.tick = result.key if isinstance(result.key, int) else 0
         if timer.period_s is None:
             timer.result, timer.due_at, timer.trigger = result, inf, None
-            self._when_ready(result, partial(self._forward, timer, result))
+            self.when_ready(result, partial(self._forward, timer, result))
 
-    def _when_ready(self, ref: ObjectRef[Any], action: Callable[[], None]) -> None:
+    def when_ready(self, ref: ObjectRef[Any], action: Callable[[], None]) -> None:
+        """Have the thread that fires the timers run an action after a reference is ready."""
+
         def run_soon() -> None:
             self._actions.append(action)
             self._client.timers.set_alarm(self._run, 0.0)
@@ -183,12 +198,18 @@ class CallTimers:
 
     # -- Ending ----------------------------------------------------------------------------------
 
-    def cancel(self, timer: Timer) -> None:
-        """Stop a timer, and cancel its last call if that is unfinished."""
+    def cancel(self, timer: Timer, requester: bytes = b"") -> None:
+        """Stop a timer, and cancel its last call if that is unfinished.
+
+        Args:
+            requester: the id of the actor call that cancels. The timer's own call runs to its end.
+        """
         with self._firing:
             if timer.result is None:
                 self._end(timer, self.cancelled_outcome(timer))
-        if timer.tick in self._session.actors.by_number:
+            timer.on_cancelled()
+        is_own_call = requester == object_id(self._session.process, timer.tick)
+        if timer.tick in self._session.actors.by_number and not is_own_call:
             self._cancel_call(timer.tick)
 
     def cancelled_outcome(self, timer: Timer) -> bytes:
@@ -234,7 +255,7 @@ class CallTimers:
                 self._end_if_orphaned(timer)
 
     def _end_if_orphaned(self, timer: Timer) -> bool:
-        if timer.owner is not None and timer.owner.has_ended:
+        if timer.owner is not None and timer.owner.has_ended and not timer.is_kept:
             self.finish(timer, self.cancelled_outcome(timer))
         elif timer.route.is_gone:
             self._end(timer, timer.route.cause)

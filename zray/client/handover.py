@@ -278,11 +278,11 @@ class Handover:
             self._report(route, name_of(calls[0].method), len(calls), reason)
 
     def _warn_of_timers(self, ending: Ending) -> None:
-        """Count the calls with `after` that are not due yet. A journal keeps its own timers."""
+        """Count the calls with `after` that are not due yet. A journal keeps other timers."""
         by_route: dict[ActorRoute, list[Any]] = {}
         for number, timer in self._session.timers.copy().items():
             is_owed = timer.period_s is None and timer.result is None and timer.trigger is None
-            is_stored = timer.owner is not None and timer.owner.journal_path
+            is_stored = timer.is_kept or (timer.owner is not None and timer.owner.journal_path)
             if is_owed and not is_stored and number not in self._done:
                 self._done.add(number)
                 if self._outlives(timer.route, ending):

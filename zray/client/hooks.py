@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from msgspec import Struct
 
 from zray.protocol import messages
+from zray.protocol.arguments import Ancestry
 from zray.protocol.method_names import MethodField
 
 if TYPE_CHECKING:
@@ -260,6 +261,10 @@ class Worker(ABC):
             is_queued: whether the awaited task is still queued at the node.
             is_remote_call: whether the thread waits for an actor on another node.
         """
+
+    def ancestry_of_children(self, _name: str, _count: int, /) -> Ancestry | None:
+        """Count new children of the running task. Return None if no attempt can repeat them."""
+        return None
 
     # An implementation may ignore the following events.
 

@@ -14,10 +14,10 @@ from zray.interrupts.locks import interrupt_safe
 from zray.net.endpoints import ipc_endpoint
 from zray.options.feasibility import infeasibility_error
 from zray.protocol import messages, outcome
-from zray.protocol.arguments import ArgumentRecord
+from zray.protocol.arguments import Ancestry, ArgumentRecord
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.deadlines import Deadline
-from zray.protocol.ids import number_of, owner_of, task_number_of
+from zray.protocol.ids import number_of, object_id, owner_of, task_number_of
 from zray.protocol.limits import EAGER_TASK_BYTES_MAX, SLAB_PART_BYTES_MIN
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence, drop_returns
 from zray.serialization.exceptions import encode_exception
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 _Call = bytes | tuple[Arguments, ArgumentRecord]
 
 
-def _with_deadline(call: _Call, deadline: Deadline) -> _Call:
+def _with_context(call: _Call, deadline: Deadline | None, ancestry: Ancestry | None) -> _Call:
     if isinstance(call, bytes):
-        return ArgumentRecord(call, {}, {}, "", deadline).pack()
+        return ArgumentRecord(call, {}, {}, "", deadline, ancestry).pack()
     arguments, record = call
-    return arguments, record._replace(deadline=deadline)
+    return arguments, record._replace(deadline=deadline, ancestry=ancestry)
 
 
 class TaskClient:
@@ -93,8 +93,11 @@ class TaskClient:
                     client, self._slab, is_task=True, eager_bytes_max=limit, name=name
                 )
                 call = arguments, record
-            if deadline is not None:
-                call = _with_deadline(call, deadline)
+            ancestry = None
+            if (worker := self._hooks.worker) is not None:
+                ancestry = worker.ancestry_of_children(task_class.spec.name, 1)
+            if deadline is not None or ancestry is not None:
+                call = _with_context(call, deadline, ancestry)
             lock.acquire()  # Cheaper than "with".
             try:
                 if isinstance(call, bytes):
@@ -144,6 +147,10 @@ class TaskClient:
             self._hooks.recorder.before_task()
         batches: list[TaskBatch] = []
         for mode, count, calls, keepalive in encoder.chunks:
+            if (worker := self._hooks.worker) is not None:
+                for at, (record, ref_args) in enumerate(calls):
+                    ancestry = worker.ancestry_of_children(task_class.spec.name, count or 1)
+                    calls[at] = record._replace(ancestry=ancestry), ref_args
             with self._lock:
                 batch = session.tasks.map_batch(task_class, mode, count or len(calls), keepalive)
                 session.resolver.submit_map(batch, calls)
@@ -170,7 +177,8 @@ class TaskClient:
             with self._lock:
                 outbox = self._session.outbox
                 outbox.connect(owner, ipc_endpoint(self._connection.directory, owner.hex()))
-                outbox.message(owner, messages.CancelRequest(number, bool(force), bool(recursive)))
+                flags = bool(force), bool(recursive)
+                outbox.message(owner, messages.CancelRequest(number, *flags, self._running_call()))
             self._sender.flush()
         else:
             self._cancel_own_ref(ref.key, force, recursive, is_implicit)
@@ -184,9 +192,21 @@ class TaskClient:
                 self._session.actors.cancel_expired(number, recursive=recursive)
             self._sender.flush()
 
-    def _on_cancel_request(self, number: int, force: bool, recursive: bool) -> None:
+    def _on_cancel_request(self, request: messages.CancelRequest) -> None:
         """Handle another process's cancel request, deferred until this message has been handled."""
-        self._deferred.add(lambda: self._cancel_own_ref(number, force, recursive, False), returns=0)
+
+        def cancel() -> None:
+            if (timer := self._session.timers.get(request.number)) is not None:
+                self.call_timers.cancel(timer, request.requester)
+            else:
+                self._cancel_own_ref(request.number, request.force, request.recursive, False)
+
+        self._deferred.add(cancel, returns=0)
+
+    def _running_call(self) -> bytes:
+        """Return the id of the actor call that the calling code belongs to, or b""."""
+        execution = None if self._hooks.worker is None else self._hooks.worker.execution()
+        return execution.task_id if execution is not None and execution.info.actor_id else b""
 
     @interrupt_safe
     def cancel_number(
@@ -194,8 +214,10 @@ class TaskClient:
     ) -> None:
         """Cancel a task or call by its number, unless it has finished."""
         if (timer := self._session.timers.get(number)) is not None:
-            self.call_timers.cancel(timer)
+            self.call_timers.cancel(timer, self._running_call())
             return
+        if self._running_call() == object_id(self._connection.process, number):
+            return  # A key that has been loaded again has this call in place of its fired timer.
         self._sender.flush()
         with self._lock:
             session = self._session

@@ -130,7 +130,7 @@ class Execution:
     """One execution of user code. A range of tasks or a sync actor reuses it for each run."""
 
     __slots__ = (
-        "origins",
+        *("attempt", "origins", "unchecked_calls"),
         *("cancelled", "children", "submitter", "exit_request", "name", "number", "info"),
         *("children_to_cancel", "deadline", "started_at", "task", "thread", "values", "method"),
         *("abandoned_at", "is_stop_due", "recursive_cancels", "step", "__weakref__"),
@@ -146,6 +146,10 @@ class Execution:
         self.method: MethodFields = ""
         self.origins: Any = None
         """The Origins (actors/origins.py) of the latest run that has needed them."""
+        self.attempt: Any = None
+        """The TaskAttempt (actors/task_ancestry.py) of the latest task that has needed one."""
+        self.unchecked_calls: Any = None
+        """The UncheckedCalls (actors/unchecked_calls.py) of the running task, if it is a retry."""
         self.cancelled = -1
         """The number of the cancelled task. Comparing it is cheaper than resetting a flag."""
         self.recursive_cancels = 0

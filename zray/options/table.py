@@ -222,6 +222,11 @@ _ROWS = (
         " while another call of that key waits. It creates no key, and its changes are dropped.",
     ),
     Option(
+        "deduplicate", "bool", {"method": None}, validators.boolean,
+        "In @zray.method: False lets a journaled actor run each call that a retried or"
+        " reconstructed task makes, as an actor without a journal does.",
+    ),
+    Option(
         "request_id", "string", {"method": None}, validators.text,
         "For one call of a key: a later call with the same id gets the first outcome, and the"
         " method does not run again. The id lasts for the request_ttl of the KeyedActors.",
@@ -790,6 +795,7 @@ class MethodOptions(_Options):
     any_attempt: bool | None
     may_block: bool | None
     read_only: bool | None
+    deduplicate: bool | None
     request_id: str | None
 
     def _check_consistency(self) -> None:

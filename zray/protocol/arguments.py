@@ -48,6 +48,23 @@ class StoredValues(NamedTuple):
     """With ``start``, the part of a slab. Zero means that the values fill the whole object."""
 
 
+ANCESTRY_SINCE = 8
+"""The cluster version from which a record may have an Ancestry."""
+
+
+class Ancestry(NamedTuple):
+    """The place of a child task below tasks that may run again (actors/task_ancestry.py)."""
+
+    family: bytes
+    """The hash of the parent and of the child's name. Each attempt of the parent has the same."""
+    ordinal: int
+    """The number of earlier children in the family. The items of a map count on from it."""
+    ancestors: Sequence[ObjectId]
+    """The tasks above the child that may run again, outermost first."""
+    is_retry: bool
+    is_reconstruction: bool
+
+
 class ArgumentRecord(NamedTuple):
     """The arguments of one call."""
 
@@ -63,13 +80,17 @@ class ArgumentRecord(NamedTuple):
     """If not empty, a name that replaces the one in the task's spec."""
     deadline: Sequence[Any] | None = None
     """A task's Deadline (deadlines.py). The wire format omits None."""
+    ancestry: Sequence[Any] | None = None
+    """A task's Ancestry. The wire format omits None."""
 
     def pack(self) -> bytes:
         """Return the record in its wire format."""
-        values, entries, nested, name, deadline = self
+        values, entries, nested, name, deadline, ancestry = self
+        if ancestry:
+            return _RECORD + _encode(self)
         if isinstance(values, bytes) and not (entries or nested or name or deadline):
             return values
-        return _RECORD + _encode(self if deadline else self[:-1])
+        return _RECORD + _encode(self[:-1] if deadline else self[:-2])
 
     def stored(self) -> dict[ObjectId, bytes]:
         """Return the outcomes of the objects that the worker must read from an object store."""
@@ -93,12 +114,12 @@ def unpack_record(data: bytes) -> ArgumentRecord:
     if data[:1] == _RECORD:
         fields = unpackb(data[1:], strict_map_key=False)
     elif not data or data[0] in outcome.VALUES:
-        return _new(ArgumentRecord, (data, {}, {}, "", None))
+        return _new(ArgumentRecord, (data, {}, {}, "", None, None))
     else:
         fields = legacy_arguments.record_fields(data)
     if not isinstance(fields[0], bytes):
         fields = (StoredValues(*fields[0]), *fields[1:])
-    return _new(ArgumentRecord, fields if len(fields) > 4 else (*fields, None))
+    return _new(ArgumentRecord, (*fields, None, None)[:6])
 
 
 def stored_inputs(data: bytes) -> dict[ObjectId, bytes]:
@@ -109,6 +130,12 @@ def stored_inputs(data: bytes) -> dict[ObjectId, bytes]:
 def nested_inputs(data: bytes) -> dict[ObjectId, bytes | None]:
     """Return ArgumentRecord.nested of packed arguments."""
     return unpack_record(data).nested if data[:1] == _RECORD else {}
+
+
+def ancestry_in(data: bytes) -> Ancestry | None:
+    """Return ArgumentRecord.ancestry of packed arguments."""
+    fields = unpack_record(data).ancestry if data[:1] == _RECORD else None
+    return None if fields is None else Ancestry(*fields)
 
 
 def copied_inputs(data: bytes) -> list[ObjectId]:

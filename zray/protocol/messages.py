@@ -176,7 +176,8 @@ class Run(ToWorker, tag=2):
     spec is null if the worker already has it. mode is 1 for a map; for lineage reconstruction, 2 *
     (the highest return index needed + 1) is added. transferred has the [object, outcome] pairs
     whose references a lease holder has transferred. With is_first, the sender relies on none of
-    the specs that the worker has, so the worker may forget old ones.
+    the specs that the worker has, so the worker may forget old ones. With is_retry, an earlier
+    attempt of the tasks may have started.
     """
 
     sender = "node or lease holder"
@@ -192,6 +193,7 @@ class Run(ToWorker, tag=2):
     gpus: list[str]
     transferred: list[tuple[ObjectId, bytes]]
     is_first: bool = False
+    is_retry: bool = False
 
 
 class Call(ToWorker, tag=6):
@@ -440,12 +442,16 @@ class Forwarded(OnTransport, tag=22, forbid_unknown_fields=True):
 
 
 class CancelRequest(ToClient, tag=25):
-    """A process that was given a reference asks the owner to cancel the task or call."""
+    """A process that was given a reference asks the owner to cancel the task or call.
+
+    requester is the id of the actor call that asks, if any. A timer does not cancel that call.
+    """
 
     sender = "client"
     number: int
     force: bool
     recursive: bool
+    requester: bytes = b""
 
 
 class OrphanedResults(ToClient, tag=23):

@@ -15,7 +15,7 @@ import struct
 import sys
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
@@ -39,6 +39,19 @@ CLIENT = "client"
 """The option with which a gateway names the client of a call, as [key name, connection id]."""
 REQUEST = "request"
 """The option with the id by which a key recognizes a repeat."""
+REPEATABLE, REPEATABLE_SINCE = "repeatable", 8
+"""The option of a call whose method has deduplicate=False, and the cluster version for it."""
+REPEATABLE_METHODS = "__zray_repeatable__"
+"""The entry of a handle's methods whose `parameters` name the methods with deduplicate=False. A
+MethodSpec cannot take another field, because release 0.6 decodes it by its length."""
+KEEP_TIMER, KEEP_TIMER_SINCE = "__zray_keep_timer__", 8
+"""The system method that stores a caller's timer in a durable actor, and its cluster version."""
+KEPT_TIMER = "kept timer"
+"""The option of such a call, with a KeptTimer."""
+TIMER_ID = "timer id"
+"""The option of the delayed call itself. The call removes that stored timer, or does not run."""
+END_TIMER, END_KEY_TIMER = "__zray_end_timer__", "__zray_end__"
+"""The system methods that remove a stored timer of a single actor, and one of a key."""
 READ_ONLY_GROUP = "__zray_read_only__"
 """The concurrency group of a key's read-only methods. Their calls need no order in the caller."""
 DISCONNECT_HOOK = "__zray_disconnect__"
@@ -61,6 +74,7 @@ _CAUSES = {
     DISCONNECT_HOOK: DISCONNECT_HOOK,
     "__zray_timer__": "a timer",
     "__zray_fire__": "a timer",
+    KEEP_TIMER: "a timer",
     "__zray_reactivate__": "the activation",
 }
 POSITION_BYTES = 8
@@ -94,6 +108,18 @@ class IdempotencyKey(Struct, gc=False):
     """Parents that will never call again, whose entries the actor may drop."""
     tag: bytes = b""
     """A packed TAG. Without one, the position alone identifies the call."""
+
+
+class KeptTimer(NamedTuple):
+    """A delayed call that a durable receiver makes if its sender cannot (client/call_timers.py)."""
+
+    id: bytes
+    """A new object id of the sender, which names the sender's process too."""
+    delay_s: float
+    method: MethodField
+    returns: int
+    retries: int
+    timeout_s: float | None
 
 
 class CallTarget(Struct, frozen=True, gc=False):

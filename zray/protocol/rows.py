@@ -58,7 +58,8 @@ class Batch(Row):
     """The items [low, high) of `count` tasks that are numbered from `first`.
 
     mode is 1 for a map. inputs has the large arguments that are on other nodes. stage is 0
-    unless the tasks consume stored results, and grows along a chain of tasks.
+    unless the tasks consume stored results, and grows along a chain of tasks. With is_retry, an
+    earlier attempt of the tasks may have started.
     """
 
     class_no: Count
@@ -70,6 +71,7 @@ class Batch(Row):
     retries: CountOrMinusOne
     inputs: Sequence[ObjectId] = ()
     stage: Count = 0
+    is_retry: bool = False
 
     def __post_init__(self) -> None:
         if not self.low < self.high <= self.count:

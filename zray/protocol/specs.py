@@ -24,6 +24,7 @@ from .fields import Amounts, Count, GroupId, Integer, ObjectId, Seconds
 from .ids import PROCESS_ID_BYTES
 from .labels import parse_selector
 from .limits import BUNDLES_MAX, UPGRADE_DRAIN_S
+from .method_names import REPEATABLE_METHODS
 from .runtime_env import ScriptModules
 
 BRIDGES_NAMESPACE = "zray-bridges"
@@ -78,6 +79,12 @@ class MethodSpec(NamedTuple):
     parameters: str = "*_ **__"
     """The signature, as zray/client/method_signature.py has it. The default accepts any call."""
     timeout_s: float | None = None
+
+
+def is_repeatable(methods: Mapping[str, MethodSpec], name: str) -> bool:
+    """Return whether a method has been declared with deduplicate=False."""
+    entry = methods.get(REPEATABLE_METHODS)
+    return entry is not None and name in entry.parameters.split()
 
 
 def is_anonymous(namespace: str) -> bool:

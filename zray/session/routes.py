@@ -15,6 +15,9 @@ from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 from zray.protocol.method_names import (
     DELETE_KEY,
+    END_KEY_TIMER,
+    END_TIMER,
+    KEEP_TIMER,
     KILL_KEY,
     STORE_SUBSCRIPTIONS,
     MethodField,
@@ -43,6 +46,8 @@ PERSISTENT = -2
 """A call with this number of retries, or a lower one, waits for an actor until its address has
 ended. The distance below counts the retries after a listed exception. Checkpoints store both."""
 _ENDLESS = 1 << 40
+_UNLIMITED = (STORE_SUBSCRIPTIONS, KILL_KEY, DELETE_KEY, KEEP_TIMER, END_TIMER, END_KEY_TIMER)
+"""The system methods to which max_pending_calls does not apply."""
 is_from_timer: ContextVar[bool] = ContextVar("zray_is_from_timer", default=False)
 """Set while a timer submits its call, which neither waits for blocked calls nor blocks others."""
 sending_key: ContextVar[bytes] = ContextVar("zray_sending_key", default=b"")
@@ -361,14 +366,14 @@ class ActorRoute:
     def _count_ahead(self, method: MethodField, number: int) -> int:
         """Note a new call, and count the earlier ones that share its max_pending_calls."""
         key, pending = key_of(method), self.pending.keys()
+        if name_of(method) in _UNLIMITED:
+            return -1
         if key is None:
-            if self.key_calls or method == STORE_SUBSCRIPTIONS:  # A shard itself has no limit.
+            if self.key_calls:  # A shard itself has no limit.
                 return -1
             if (count := self.work_count) >= self.max_pending_calls and self.address:
-                count -= sum(each.method == STORE_SUBSCRIPTIONS for each in self.pending.values())
+                count -= sum(name_of(each.method) in _UNLIMITED for each in self.pending.values())
             return count
-        if name_of(method) in (KILL_KEY, DELETE_KEY):
-            return -1
         if len(self.key_calls) > 2 * len(pending):
             self.key_calls = {k: v for k, v in self.key_calls.items() if not pending.isdisjoint(v)}
         calls = self.key_calls.setdefault(key, set())

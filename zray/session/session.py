@@ -100,7 +100,7 @@ class Session:
             *(self.outbox.calls, self.outbox.messages, self.outbox.connections),
         )
         """The part of `flushable` that handling an incoming message can fill."""
-        self.on_cancel_request: Callable[[int, bool, bool], None] = lambda *_fields: None
+        self.on_cancel_request: Callable[[messages.CancelRequest], None] = lambda _message: None
         """Called with the lock held. The arguments are number, force and recursive."""
         self.job: Callable[[], str] = process.hex
         """Returns the id of this process's job, in hex."""
@@ -493,7 +493,7 @@ class Session:
     def _on_cancel_request(
         self, _sender: bytes, _: list[bytes], message: messages.CancelRequest
     ) -> None:
-        self.on_cancel_request(message.number, message.force, message.recursive)
+        self.on_cancel_request(message)
 
     def _on_orphaned_results(
         self, _sender: bytes, _: list[bytes], message: messages.OrphanedResults

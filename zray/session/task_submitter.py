@@ -263,7 +263,9 @@ class TaskSubmitter:
         spans = [(low, high)]
         if batch.done.find(1, low, high) >= 0:  # One message, so that no exception splits them.
             spans = [(max(start, low), min(end, high)) for start, end in batch.missing()]
-        rows = [_row(batch, start, end, retries_left) for start, end in spans if start < end]
+        rows = [
+            _row(batch, start, end, retries_left, times > 0) for start, end in spans if start < end
+        ]
         payloads = (batch.payload,) * len(rows)
         self.outbox.message(self.node, messages.Submit(rows), payloads=payloads, then=steps)
 
@@ -542,6 +544,6 @@ class TaskSubmitter:
         self.leases.check()
 
 
-def _row(batch: TaskBatch, low: int, high: int, retries_left: int) -> Batch:
+def _row(batch: TaskBatch, low: int, high: int, retries_left: int, is_retry: bool = False) -> Batch:
     fields = batch.task_class.number, batch.first, batch.count, low, high, batch.mode, retries_left
-    return Batch(*fields, list(batch.inputs.remote), batch.inputs.stage)
+    return Batch(*fields, list(batch.inputs.remote), batch.inputs.stage, is_retry)

@@ -1,5 +1,6 @@
 """Tests a journaled actor's deduplication table: lookup, limits and recovery."""
 
+from collections import Counter
 from typing import Any
 
 import msgpack
@@ -8,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zray.actors.recovery.call_matching import Callee, Claim, Verdict
-from zray.actors.recovery.dedup_table import RETURNED_NONE, DedupTable, FinishedCall
+from zray.actors.recovery.dedup_table import DedupTable, FinishedCall
 from zray.journal import journal_reader
 from zray.protocol import outcome
 from zray.protocol.method_names import IdempotencyKey, method_field
@@ -202,39 +203,55 @@ def test_greedy_readers_leave_the_small_replies_of_others(size: int) -> None:
     assert is_same_again(book)
 
 
-def run_attempt(book: Book, number: int, items: list[int], booked: list[int]) -> None:
-    """Call a method that returns None, and rebuild the table from its journal now and then."""
+RETURNED_NONE = [b"\x80\x05N."]
+
+
+def run_attempt(book: Book, number: int, items: list[int], booked: list[int]) -> list[int]:
+    """Return the refused items of an attempt. The table is rebuilt now and then."""
+    refused = []
     for position, item in enumerate(items, 1):
         if (position + number) % 3 == 0:
             book.known = DedupTable(book._append, lambda *_entry: None, 1 << 40)
             book.known.read([*book.records], finished=1)
-        claim, table = Claim(bytes([number]) * 12, position, item, bytes([item])), book.known
+        claim, table = Claim(bytes([number]) * 12, position, item), book.known
         matcher = table.matcher(IdempotencyKey(TASK, position, [], claim.attempt))
         is_taken = table.at(TASK, position) is not None
-        verdict, at, claim = matcher.match(
-            Callee("add", None), claim, may_defer=True, is_taken=is_taken
-        )
+        verdict, at, claim = matcher.match(Callee("add", None), claim, is_taken=is_taken)
         if verdict is Verdict.RUN:
-            booked += claim.arguments
+            booked.append(item)
             table.add(FinishedCall(TASK, at, "add", CALLER, 1, RETURNED_NONE, [claim]), call=1)
-        else:
+        elif verdict is Verdict.REPEAT:
             table.claim(table.at(TASK, at), claim)
+        else:
+            refused.append(item)
+    return refused
 
 
 @given(st.lists(st.integers(1, 6), max_size=8), st.lists(st.integers(0, 8), max_size=3), st.data())
-def test_attempts_in_any_order_book_each_item_once(items: list[int], cuts: list[int], data) -> None:
+def test_repeats_in_any_order_book_each_item_once(items: list[int], cuts: list[int], data) -> None:
     book, booked = Book(), list[int]()
     for number, cut in enumerate([*cuts, len(items)]):
-        run_attempt(book, number, data.draw(st.permutations(items))[:cut], booked)
-    assert sorted(booked) == sorted(items)
+        calls = [*data.draw(st.permutations(booked)), *items[len(booked) :]]
+        assert not run_attempt(book, number, calls[:cut], booked)
+    assert booked == items
 
 
 @given(st.lists(st.lists(st.integers(1, 6), max_size=8), min_size=1, max_size=4))
-def test_random_arguments_run_as_often_as_in_the_longest_attempt(attempts: list[list[int]]) -> None:
+def test_each_call_has_run_or_is_refused(attempts: list[list[int]]) -> None:
     book, booked = Book(), list[int]()
     for number, items in enumerate(attempts):
-        run_attempt(book, number, items, booked)
-    assert len(booked) == max(map(len, attempts))
+        before = Counter(booked)
+        accepted = Counter(items) - Counter(run_attempt(book, number, items, booked))
+        assert accepted <= Counter(booked)
+        assert Counter(booked) in (before, accepted), "a new call has overtaken a repeat"
+
+
+def test_the_claims_of_release_0_6_are_read() -> None:
+    claims = [[b"a" * 12, 1, 7, b"", 0], [b"b" * 12, 1, 8, b"deferred", 0]]
+    entry = msgpack.packb(("add", CALLER, 1, RETURNED_NONE, claims, ()))
+    table = DedupTable(lambda *_record: 0, lambda *_entry: None, 1 << 40)
+    table.read([(journal_reader.DEDUP_UPDATE, (1, {TASK: {1: entry}}))], finished=1)
+    assert table.at(TASK, 1).claims == [Claim(b"a" * 12, 1, 7), Claim(b"b" * 12, 1, 8)]
 
 
 def test_a_plain_call_to_a_key_is_recovered_as_a_full_entry_is() -> None:
