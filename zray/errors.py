@@ -469,7 +469,8 @@ class CallRecoveryError(ReplayError):
     Only this call has failed: unlike after any other ReplayError, the journaled actor goes on.
 
     Who acts: the class's author. What to do: read `reason`, and check what the call has sent to
-    other actors, which is not undone. Take values that may differ from zray.step().
+    other actors, which is not undone. Take values that may differ from zray.step(). If a retried
+    task may call a method again, declare that with @zray.method(deduplicate=False).
     """
 
 
