@@ -238,7 +238,7 @@ class ActorMethod(CalledWithOptions):
             and runtime.hooks.recorder is None
             and self._group != method_names.READ_ONLY_GROUP
             and not (route.data_only or runtime.actors.sends_data_only)
-            and version.in_use() >= method_names.KEEP_TIMER_SINCE
+            and version.in_use() >= method_names.DELAYED_CALLS_SINCE
         )
 
     def _in_current_session(self) -> ActorMethod | None:

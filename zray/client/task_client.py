@@ -17,7 +17,7 @@ from zray.protocol import messages, outcome
 from zray.protocol.arguments import Ancestry, ArgumentRecord
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.deadlines import Deadline
-from zray.protocol.ids import number_of, object_id, owner_of, task_number_of
+from zray.protocol.ids import number_of, owner_of, task_number_of
 from zray.protocol.limits import EAGER_TASK_BYTES_MAX, SLAB_PART_BYTES_MIN
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence, drop_returns
 from zray.serialization.exceptions import encode_exception
@@ -181,11 +181,18 @@ class TaskClient:
                 outbox.message(owner, messages.CancelRequest(number, *flags, self._running_call()))
             self._sender.flush()
         else:
-            self._cancel_own_ref(ref.key, force, recursive, is_implicit)
+            requester = b"" if is_implicit else self._running_call()
+            # A key that has been loaded again has the running call in place of its fired timer.
+            if requester != ref.id:
+                self._cancel_own_ref(ref.key, force, recursive, is_implicit, requester)
 
-    def _cancel_own_ref(self, key: int, force: bool, recursive: bool, is_implicit: bool) -> None:
+    def _cancel_own_ref(
+        self, key: int, force: bool, recursive: bool, is_implicit: bool, requester: bytes
+    ) -> None:
         number = task_number_of(key)
-        if not self._client.waiter.is_ready(key):
+        if (timer := self._session.timers.get(number)) is not None:
+            self.call_timers.cancel(timer, requester)
+        elif not self._client.waiter.is_ready(key):
             self.cancel_number(number, force=force, recursive=recursive, is_implicit=is_implicit)
         elif not is_implicit and number in self._session.actors.expired:
             with self._lock:
@@ -194,13 +201,8 @@ class TaskClient:
 
     def _on_cancel_request(self, request: messages.CancelRequest) -> None:
         """Handle another process's cancel request, deferred until this message has been handled."""
-
-        def cancel() -> None:
-            if (timer := self._session.timers.get(request.number)) is not None:
-                self.call_timers.cancel(timer, request.requester)
-            else:
-                self._cancel_own_ref(request.number, request.force, request.recursive, False)
-
+        flags = request.force, request.recursive, False
+        cancel = partial(self._cancel_own_ref, request.number, *flags, request.requester)
         self._deferred.add(cancel, returns=0)
 
     def _running_call(self) -> bytes:
@@ -214,10 +216,8 @@ class TaskClient:
     ) -> None:
         """Cancel a task or call by its number, unless it has finished."""
         if (timer := self._session.timers.get(number)) is not None:
-            self.call_timers.cancel(timer, self._running_call())
+            self.call_timers.cancel(timer)
             return
-        if self._running_call() == object_id(self._connection.process, number):
-            return  # A key that has been loaded again has this call in place of its fired timer.
         self._sender.flush()
         with self._lock:
             session = self._session

@@ -26,6 +26,7 @@ records = st.builds(
     st.dictionaries(object_ids, st.none() | outcomes),
     st.text(max_size=300),
     st.sampled_from([None, [b"node", 5.0, 1.0]]),
+    st.sampled_from([None, [b"family", 3, [b"task"], True, False]]),
 )
 
 

@@ -25,7 +25,7 @@ def test_tasks_of_one_class_are_sent_as_one_message(client: Client) -> None:
     client.submit(3)
     (((peer, header, payloads)),) = client.outbox.messages
     assert peer == NODE
-    assert plain(header)[1] == [[client.plain.number, 1, 3, 0, 3, 0, 1, [], 0]]
+    assert plain(header)[1] == [[client.plain.number, 1, 3, 0, 3, 0, 1, [], 0, False]]
     assert msgpack.unpackb(payloads[0]) == [b"arguments"] * 3
 
 
