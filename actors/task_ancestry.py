@@ -6,8 +6,7 @@ hash of its parent's identity, its name and its index among the parent's childre
 child of a retry is then a retry of the earlier child (recovery/call_matching.py).
 """
 
-from collections import Counter
-from threading import Lock
+from threading import RLock
 
 from xxhash import xxh3_128_digest
 
@@ -22,8 +21,9 @@ from .work_queue import TaskRange
 
 _ANCESTORS_MAX = knobs.tunes(32)
 """The number of ancestors that a child task knows: the outermost one and the nearest ones."""
-_counting = Lock()
-"""A task may submit from several threads."""
+_counting = RLock()
+"""A task may submit from several threads, and from signal handlers."""
+_new = tuple.__new__
 
 
 class TaskAttempt:
@@ -37,7 +37,8 @@ class TaskAttempt:
         self.is_retry = work.is_retry
         self.is_reconstruction = bool(work.reconstruct)
         self._origin, self._runs_once = work.task_class.origin, work.task_class.runs_once
-        self._children = Counter[str]()
+        self._next: dict[str, Ancestry] = {}
+        """The Ancestry of the next child with each name."""
         item, is_map = number - work.first, work.mode == MODE_MAP
         data = work.payload if is_map or work.calls is None else work.calls[item]
         if (ancestry := ancestry_in(data)) is not None:
@@ -59,16 +60,20 @@ class TaskAttempt:
 
     def add_children(self, name: str, count: int) -> Ancestry | None:
         """Count new child tasks, and return the Ancestry of the first one if it needs any."""
+        with _counting:
+            if (first := self._next.get(name) or self._new_family(name)) is not None:
+                family, ordinal, *inherited = first
+                self._next[name] = _new(Ancestry, (family, ordinal + count, *inherited))
+            return first
+
+    def _new_family(self, name: str) -> Ancestry | None:
         if not self.may_run_again or version.in_use() < ANCESTRY_SINCE:
             return None
-        with _counting:
-            index = self._children[name]
-            self._children[name] = index + count
         ancestors = self.ancestors if self._runs_once else [*self.ancestors, self.task_id]
         if len(ancestors) > _ANCESTORS_MAX:  # A task may submit its successor for ever.
             ancestors = [ancestors[0], *ancestors[2:]]
         family = xxh3_128_digest(self._identity + name.encode(errors="replace"))
-        return Ancestry(family, index, ancestors, self.is_retry, self.is_reconstruction)
+        return Ancestry(family, 0, ancestors, self.is_retry, self.is_reconstruction)
 
 
 def running_attempt(work: TaskRange | None) -> TaskAttempt | None:
@@ -76,12 +81,12 @@ def running_attempt(work: TaskRange | None) -> TaskAttempt | None:
     execution = current_task.current()
     if work is None or execution is None or execution.info.actor_id:
         return None
-    with _counting:
-        attempt: TaskAttempt | None = execution.attempt
-        number = execution.current_number()
-        if attempt is None or attempt.number != number:
-            is_running = (
-                execution.submitter == work.client and 0 <= number - work.first < work.count
-            )
-            attempt = execution.attempt = TaskAttempt(work, number) if is_running else None
-        return attempt
+    number = execution.current_number()
+    if execution.attempt is None or execution.attempt.number != number:
+        if execution.submitter != work.client or not 0 <= number - work.first < work.count:
+            return None  # The calling thread has outlived its task.
+        with _counting:
+            if execution.attempt is None or execution.attempt.number != number:
+                execution.attempt = TaskAttempt(work, number)
+    attempt: TaskAttempt = execution.attempt
+    return attempt
