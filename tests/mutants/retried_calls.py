@@ -20,9 +20,9 @@ RETRIED_CALLS = (
     Fault(
         "retry: a child finishes without the receipts of its ancestors",
         "actors/recovery/idempotent_calls.py",
-        "if attempt.ancestors:",
-        "if False:",
-        "tests/cluster/test_retried_calls.py -k replay-tasks",
+        "[*attempt.ancestors, attempt.task_id]",
+        "[attempt.task_id]",
+        "tests/sim/test_retried_tasks.py -k ancestors",
     ),
     Fault(
         "retry: the values of references do not count",
