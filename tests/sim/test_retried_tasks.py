@@ -105,7 +105,8 @@ def test_an_actor_keeps_the_calls_of_a_child_until_its_ancestors_have_finished(c
     def parent(ledger):
         zray.get(call.options(**placement).remote(lambda: zray.get(ledger.book.remote("a"))))
         note("child has finished")
-        await_note("return")
+        while not is_noted("return"):  # A busy worker would answer no question for a receipt.
+            zray.get(ledger.count.options(after=0.1).remote())
 
     home = cluster.start(3)
     away = cluster.start(2) if is_remote else home
