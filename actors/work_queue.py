@@ -117,6 +117,7 @@ class TaskRange:
         "first",
         "gpus",
         "high",
+        "is_retry",
         "mode",
         "next",
         "payload",
@@ -140,6 +141,7 @@ class TaskRange:
         gpus: list[str],
         *,
         direct: bool,
+        is_retry: bool = False,
     ) -> None:
         self.client = client
         self.task_class = task_class
@@ -155,6 +157,8 @@ class TaskRange:
         self.gpus = gpus
         self.direct = direct
         """The range came from a lease holder, so the node does not track it."""
+        self.is_retry = is_retry or task_class.speculates
+        """Another attempt of its tasks may have started."""
         self.cancelled: set[int] | None = None
         self.superseded: set[int] | None = None
         """Items that another attempt has finished. Their interruption here is not reported."""
