@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import knobs
+from zray.protocol.method_names import STOP_HOOK
 from zray.serialization.blob import PLAIN
 from zray.serialization.containers import CONTAINERS
 from zray.serialization.instance_state import EncodedState, is_reloaded
 from zray.serialization.routing_keys import unpack_key
 from zray.serialization.start_hook import (
     START_HOOK,
-    STOP_HOOK,
     Transient,
     has_start_hook,
     has_stop_hook,

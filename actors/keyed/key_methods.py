@@ -21,9 +21,11 @@ from zray.protocol.end_reasons import KILLED
 from zray.protocol.method_names import (
     DELETE_KEY,
     IF_EXISTS,
+    KEEP_TIMER,
     KILL_KEY,
     REQUEST,
     SUBSCRIPTION,
+    TIMER_ID,
     CallTarget,
     options_of,
 )
@@ -107,7 +109,20 @@ class KeyMethods(Instance):
             method.batch_size = 0
         if target.options.get(IF_EXISTS):
             method.function = self._guarded(method)
+        if TIMER_ID in target.options:
+            method.function = self._replacing_timer(target.options[TIMER_ID], method.function)
         return method
+
+    def _replacing_timer(self, timer_id: bytes, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a function that runs a delayed call in place of its kept timer."""
+
+        @functools.wraps(function)
+        @calls_user_code
+        def call(*args: Any, **kwargs: Any) -> Any:
+            self._timers.replace(self._turn, self._activations.activate, timer_id)
+            return function(*args, **kwargs)
+
+        return call
 
     def _once(self, method: Method, name: str) -> Callable[..., Any]:
         """Return a function that answers a repeated request id with its first outcome."""
@@ -194,6 +209,7 @@ class KeyMethods(Instance):
             CALL_BY_NAME: lambda _key, method, /, *args, **named: self._invoke(method, args, named),
             FIRE: lambda *args: timers.fire(self._turn, activate, *args),
             END: lambda *args: timers.end(self._turn, activate, *args),
+            KEEP_TIMER: lambda *args, **named: timers.keep(self._turn, activate, *args, **named),
             REACTIVATE: lambda _key: self._activations.reactivate(self._turn),
             DELETE_KEY: self._delete,
             KILL_KEY: self._kill,

@@ -7,6 +7,7 @@ import time
 from weakref import WeakKeyDictionary
 
 from zray.protocol import knobs
+from zray.serialization.start_hook import has_stop_hook
 
 from ..methods.background_work import describe
 from ..methods.stop_hook import END_S, Stop, report_ended, some_of
@@ -41,11 +42,12 @@ class KeyStops:
         """Whether any key needs a last turn (any thread)."""
         return any(map(self._activations.needs_last_turn, [*self._queue.keys.copy().values()]))
 
-    def advance(self, stop: Stop, *, awaits_calls: bool) -> bool:
+    def advance(self, stop: Stop, *, awaits_calls: bool, skips_backlogs: bool = False) -> bool:
         """Queue the last turns, and return whether the stop is over. Call it until then.
 
         Args:
             awaits_calls: a key with a running call gets its last turn afterwards.
+            skips_backlogs: a key with queued calls is left to a later stop.
         """
         progress, queue = self._stops.setdefault(stop, _Progress()), self._queue
         due_at = min(_now() + max(stop.timeout_s, stop.patience_s) + END_S, stop.deadline) + END_S
@@ -54,7 +56,8 @@ class KeyStops:
             progress.due_at = due_at
         if progress.keys and _now() < progress.due_at:
             return False
-        keys = [*filter(self._activations.needs_last_turn, queue.keys.values())]
+        keys = [*filter(self._needs_stop, queue.keys.values())]
+        keys = [key for key in keys if not (skips_backlogs and key.mailbox.inbox)]
         if stop.refusal or progress.rounds > _ROUNDS:
             return True
         ready = [key for key in keys if awaits_calls or key.turn is None]
@@ -70,6 +73,12 @@ class KeyStops:
             key.local[:] = (each for each in key.local if each.stop is not stop)
             self._give_up(key, stop)
         return True
+
+    def _needs_stop(self, key: ActiveKey) -> bool:
+        """A running call saves its key, so it delays a stop only for a hook or for other work."""
+        return self._activations.needs_last_turn(key) and bool(
+            key.turn is None or has_stop_hook(key.value) or self._activations.work_of(key)
+        )
 
     def _give_up(self, key: ActiveKey, stop: Stop) -> None:
         """Refuse or report the work of a key that has had no last turn."""

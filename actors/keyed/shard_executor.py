@@ -81,7 +81,7 @@ from .shard import INDEPENDENT_OF_KEYS, KEY_IN_ARGUMENTS, Shard
 from .subscriptions import KeySubscriptions
 from .suspects import Suspects
 from .timers import KeyTimers
-from .turn import UNLOAD, Activation, ActiveKey, LocalCall, Turn
+from .turn import STOP, UNLOAD, Activation, ActiveKey, LocalCall, Turn
 from .turn_hooks import TurnAttempts, TurnHooks
 from .turn_runner import TurnRunner
 from .turn_waits import TurnWaits
@@ -149,7 +149,7 @@ class ShardExecutor:
         )
         self.stops = stops = KeyStops(store, queue, activations)
         self.has_stopped_keys = False
-        """Whether any key has needed a last turn for the latest LAST_CHECKPOINT."""
+        """Whether a key's __zray_stop__ has run for the latest LAST_CHECKPOINT."""
         self._end_stop = Stop(may_refuse=False)
         requests = Requests(store, deletions, shard.request_ttl)
         self.methods = KeyMethods(
@@ -545,15 +545,15 @@ class ShardExecutor:
 
     def _stop_keys(self, call: ActorCall) -> None:
         """Run the call of a last checkpoint once the keys have had their last turns."""
-        stop, is_needed = Stop(may_refuse=False), self.stops.is_needed
-        self._await_stop(call, stop, is_needed)
+        has_hooks = hasattr(self.store.instance_class, STOP) and self.stops.is_needed
+        self._await_stop(call, Stop(may_refuse=False), has_hooks)
 
-    def _await_stop(self, call: ActorCall, stop: Stop, is_needed: bool) -> None:
-        if self.stops.advance(stop, awaits_calls=True):
-            self.has_stopped_keys = is_needed
+    def _await_stop(self, call: ActorCall, stop: Stop, has_hooks: bool) -> None:
+        if self.stops.advance(stop, awaits_calls=True, skips_backlogs=True):
+            self.has_stopped_keys = has_hooks
             self.run_unkeyed(call)
         else:
-            self.hub.at(_now() + POLL_S, partial(self._await_stop, call, stop, is_needed))
+            self.hub.at(_now() + POLL_S, partial(self._await_stop, call, stop, has_hooks))
 
     def _keys_of(self, call: ActorCall, name: str) -> Iterable[ActiveKey]:
         """Return the keys whose earlier calls can change the outcome of a call without a key."""

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
 from zray.client.task_context import Execution, ExecutionInfo
-from zray.serialization.start_hook import STOP_HOOK
+from zray.protocol.method_names import STOP_HOOK
 from zray.session.routes import HeldCalls
 
 from ..actor_call import ActorCall

@@ -26,7 +26,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import CRASHED, EXITED, JOB_ENDED, KILLED, NODE_STOPS, EndReason
 from zray.protocol.ids import number_of, object_id, owner_of
-from zray.protocol.method_names import LAST_CHECKPOINT, STORE_SUBSCRIPTIONS
+from zray.protocol.method_names import KEEP_TIMER, LAST_CHECKPOINT, STORE_SUBSCRIPTIONS
 from zray.protocol.rows import ActorStart, ShardCounts
 from zray.protocol.specs import NEW, CodeChange
 from zray.serialization.exceptions import encode_exception
@@ -127,6 +127,9 @@ class ActorExecutor:
             LAST_CHECKPOINT: self._write_last_checkpoint,
             "__zray_upgrade__": self._upgrades.begin,
             "__zray_upgrade_failure__": self._upgrades.failure,
+            KEEP_TIMER: lambda instance, /, *args, **named: _require_journal(instance).timers.keep(
+                *args, **named
+            ),
             "__zray_timer__": lambda instance, *args: _require_journal(instance).timers.fire(*args),
             "__zray_end_timer__": lambda instance, *args: _require_journal(instance).timers.end(
                 *args
@@ -364,12 +367,13 @@ class ActorExecutor:
             self.between_calls(instance, recovery.parts.checkpointer.commit)
 
     def _write_last_checkpoint(self, instance: Instance) -> bool:
-        """Prepare an actor for its job's end. Return whether that has stopped background work."""
+        """Prepare an actor for its job's end. Return whether a __zray_stop__ has run."""
         recovery = _require_journal(instance)
         if self.shard is not None:
             has_stopped = self.shard.has_stopped_keys
         else:
             has_stopped = recovery.is_restored and self.stops.stop(instance, Stop(False))
+            has_stopped = has_stopped and has_stop_hook(instance.value)
         recovery.request_checkpoint()
         return has_stopped
 
@@ -390,6 +394,7 @@ class ActorExecutor:
                     self.context, instance, self._exit, self._cancellations, switcher=self.switcher
                 )
                 instance.executor = recovery.executor
+                instance.stop_work = partial(self.stops.stop, instance, Stop(may_refuse=False))
             # Tasks that __init__ schedules on the loop inherit this context.
             before = current_task.local.set(running)
             try:

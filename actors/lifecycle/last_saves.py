@@ -11,7 +11,8 @@ from threading import Thread
 
 from zray.client.task_context import Execution
 from zray.net.retry import start_thread
-from zray.serialization.start_hook import STOP_HOOK, has_stop_hook
+from zray.protocol.method_names import STOP_HOOK
+from zray.serialization.start_hook import has_stop_hook
 
 from ..actor_call import ActorCall
 from ..methods.background_work import describe

@@ -11,7 +11,8 @@ from functools import partial
 
 from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
-from zray.serialization.start_hook import START_HOOK, STOP_HOOK, has_start_hook, has_stop_hook
+from zray.protocol.method_names import STOP_HOOK
+from zray.serialization.start_hook import START_HOOK, has_start_hook, has_stop_hook
 
 from ..methods.background_work import work_of
 from ..methods.call_executor import CallExecutor

@@ -1,7 +1,7 @@
 """The steps that a journal adds to the path of a call. recovery/recovery.py implements them."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from zray.client.call_timers import Timer
 from zray.journal.checkpoints import Reply
@@ -44,6 +44,10 @@ class CallJournal(Protocol):
         """Send a reply after those that wait for a commit."""
 
     def owns_timer(self, timer: Timer) -> bool: ...
+
+    def replacing_timer(self, timer_id: bytes, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap the method of a delayed call, so that it runs in place of its kept timer."""
+        ...
 
     def abort_calls(self, calls: Sequence[ActorCall], label: str) -> None:
         """Forget the running calls, which have crashed the actor."""

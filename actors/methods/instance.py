@@ -20,7 +20,14 @@ from zray.options.table import MethodOptions
 from zray.protocol import knobs
 from zray.protocol.ids import owner_in
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
-from zray.protocol.method_names import STORE_SUBSCRIPTIONS, UPGRADE, CallTarget, MethodField
+from zray.protocol.method_names import (
+    KEEP_TIMER,
+    STORE_SUBSCRIPTIONS,
+    TIMER_ID,
+    UPGRADE,
+    CallTarget,
+    MethodField,
+)
 from zray.protocol.rows import ActorStart
 from zray.protocol.sizes import truncated
 from zray.protocol.specs import NEW
@@ -60,7 +67,7 @@ _METHOD_OPTIONS = "__zray_method_options__"
 _DECLARED_SINCE = 8
 """The cluster version from which no program of an earlier release creates actors."""
 TERMINATE = "__ray_terminate__"
-TIMER_METHODS = frozenset(("__zray_timer__", "__zray_end_timer__"))
+TIMER_METHODS = frozenset(("__zray_timer__", "__zray_end_timer__", KEEP_TIMER))
 SYSTEM_METHODS = TIMER_METHODS | {
     "__ray_ready__",
     "__zray_checkpoint__",
@@ -154,6 +161,7 @@ class Instance:
         "slots",
         "spec",
         "start_numbers",
+        "stop_work",
         "system_methods",
         "transient",
         "value",
@@ -184,6 +192,8 @@ class Instance:
         self.code_changes = CodeChanges(start)
         self.has_started = False
         """Whether __zray_start__ has returned."""
+        self.stop_work: Callable[[], object] = bool
+        """Stops the background work of a journaled actor before a reload."""
         self.restart: Callable[[], None] | None = None
         """Set while its background work is stopped (stop_hook.py). It starts that work again."""
         self.refusal: errors.SerializationError | None = None
@@ -444,6 +454,7 @@ class Instance:
             function = with_dynamic_returns(function, retry_types)
         elif overrides.get("only", options and options.num_returns == 1):
             function = with_one_value(function)
+        function = self._with_timer(function, overrides.get(TIMER_ID))
         spec = self.spec.methods.get(name)
         retries = overrides.get("retries", spec.max_retries if spec else 0)
         method = Method(
@@ -461,6 +472,14 @@ class Instance:
         if options and options.batch_size:
             method.batch_size, method.batch_wait_s = options.batch_size, options.batch_wait or 0.0
         return method
+
+    def _with_timer(
+        self, function: Callable[..., Any], timer_id: bytes | None
+    ) -> Callable[..., Any]:
+        """Return a function that runs a delayed call in place of its kept timer, if it has one."""
+        if timer_id is None or self.recovery is None:
+            return function
+        return self.recovery.replacing_timer(timer_id, function)
 
     def _compares_items(self, overrides: Mapping[str, Any], options: MethodOptions | None) -> bool:
         any_attempt = overrides.get("any attempt", options and options.any_attempt)

@@ -28,11 +28,11 @@ from zray import errors
 from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
+from zray.protocol.method_names import STOP_HOOK
 from zray.serialization.containers import CONTAINERS
 from zray.serialization.exception_fields import one_line
 from zray.serialization.start_hook import (
     START_HOOK,
-    STOP_HOOK,
     UNSET,
     Transient,
     attributes_of,

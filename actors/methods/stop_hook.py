@@ -26,9 +26,10 @@ from zray.client.core_worker import CoreWorker
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import knobs
 from zray.protocol.limits import UPGRADE_DRAIN_S
+from zray.protocol.method_names import STOP_HOOK
 from zray.protocol.sizes import listed
 from zray.serialization.exception_fields import one_line
-from zray.serialization.start_hook import STOP_HOOK, has_stop_hook
+from zray.serialization.start_hook import has_stop_hook
 
 from ..execution_context import ExecutionContext
 from .background_work import Work, describe, is_running, origins, run_in_steps

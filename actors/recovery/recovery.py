@@ -151,8 +151,10 @@ class Recovery:
         is_busy = (
             instance.ended or self.log.interrupted or store_of(instance.value).has_open_calls()
         )
-        if not is_busy and checkpoint_for_reload(instance, self.parts):
-            instance.end()
+        if not is_busy:
+            instance.stop_work()
+            if checkpoint_for_reload(instance, self.parts):
+                instance.end()
 
     def before_exit(self) -> None:
         """Write a durable actor's last checkpoint, from which changed code can resume."""

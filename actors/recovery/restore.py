@@ -242,6 +242,7 @@ class Restorer:
             return
         if store_of(instance.value).has_open_calls():
             return  # The shard reloads after them.
+        instance.stop_work()
         if is_saved or checkpoint_for_reload(instance, self._parts):
             if version.is_interim and changes.current.stage == REPLAY:
                 self._kill_started_actors()

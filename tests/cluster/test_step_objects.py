@@ -119,6 +119,8 @@ def test_clients_with_counters_keep_their_outcomes(kind, world):
     shared, pool = Client("shared"), [Client(), Client()]
 
     class Desk:
+        __zray_transient__ = ("client", "mirrors")
+
         def __init__(self, _key=None):
             self.answers = []
 

@@ -346,6 +346,8 @@ class Finder:
 class Office:
     """Has transient clients, and a large state that no step names."""
 
+    __zray_transient__ = ("client", "finder", "index", "queue")
+
     def __init__(self):
         self.halls = [[*map(Seat, range(9))], *([each] for each in range(2000))]
 

@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 
 from zray import errors
 from zray.protocol.limits import HANDOVER_WAIT_S
-from zray.protocol.method_names import key_of
+from zray.protocol.method_names import LAST_CHECKPOINT, key_of
 from zray.refs import ObjectRef
 from zray.session.routes import UNBOUND, ActorRoute
 
@@ -25,6 +25,8 @@ _IDLE_EXIT_S = 120.0
 _BUSY_EXIT_S = 2.0
 """The longest wait for a reply of an actor at which no call is queued."""
 _POLL_S = 0.02
+_ROUNDS = 3
+"""The further checkpoints that follow the hooks of other actors."""
 
 
 class _Exit:
@@ -83,6 +85,13 @@ class LastCheckpoints:
             for each in busy:
                 if each.was_overtaken and not each.calls:
                     self._request(each)
+        for _ in range(_ROUNDS):
+            has_run_hooks = [self._await_checkpoint(each) for each in exits]
+            exits = [each for each in exits if each.has_checkpoint]
+            if not any(has_run_hooks):
+                return
+            for each in exits:  # A __zray_stop__ may have called an actor that had stopped.
+                self._request(each)
         for each in exits:
             self._await_checkpoint(each)
 
@@ -90,7 +99,7 @@ class LastCheckpoints:
         exit_.route.max_pending_calls = -1
         if exit_.checkpoint is not None:
             self._client.getter.mark_all_retrieved([exit_.checkpoint])
-        number = self._call(exit_.route, "__zray_checkpoint__", 1, (), {}, 0, None)
+        number = self._call(exit_.route, LAST_CHECKPOINT, 1, (), {}, 0, None)
         exit_.checkpoint = ObjectRef(self._client, number)
 
     def _await_calls(self, busy: list[_Exit]) -> None:
@@ -102,11 +111,12 @@ class LastCheckpoints:
                 return
             self._client.receiver.wait_until(lambda: False, _POLL_S)
 
-    def _await_checkpoint(self, exit_: _Exit) -> None:
+    def _await_checkpoint(self, exit_: _Exit) -> bool:
+        """Wait for one checkpoint, and return whether a __zray_stop__ has preceded it."""
         route, ref = exit_.route, exit_.checkpoint
         assert ref is not None
         try:
-            self._client.getter.get_one(ref, 0.0 if exit_.calls else _IDLE_EXIT_S)
+            return bool(self._client.getter.get_one(ref, 0.0 if exit_.calls else _IDLE_EXIT_S))
         except errors.ActorDiedError, errors.NodeDiedError:
             pass  # An actor whose last handle was dropped has written one as it ended.
         except errors.ZrayError as error:
@@ -115,7 +125,8 @@ class LastCheckpoints:
                 "zray: durable actor %r ends without a last checkpoint (%s), and %d calls of"
                 " this program may not have run. No answered call is lost, and the next run"
                 " replays the calls with the stored code",
-                route.durable and route.durable.name,
+                route.durable.name if route.durable else route.class_name,
                 reason,
                 route.work_count - (ref.key in route.pending),
             )
+        return False

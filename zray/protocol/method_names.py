@@ -39,6 +39,8 @@ CLIENT = "client"
 """The option with which a gateway names the client of a call, as [key name, connection id]."""
 REQUEST = "request"
 """The option with the id by which a key recognizes a repeat."""
+STOP_HOOK = "__zray_stop__"
+"""The method with which a class lets zray end its background work."""
 LAST_CHECKPOINT = "__zray_checkpoint__"
 """The call with which a driver has a durable actor stop its background work and save its state."""
 REPEATABLE, REPEATABLE_SINCE = "repeatable", 8

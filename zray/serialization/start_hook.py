@@ -18,12 +18,13 @@ from typing import Any
 
 from zray.errors import SerializationError
 from zray.protocol import knobs
+from zray.protocol.method_names import STOP_HOOK
 
 from .blob import PLAIN
 from .containers import CONTAINERS
 from .module_sources import is_users_class
 
-START_HOOK, STOP_HOOK, DECLARATION = "__zray_start__", "__zray_stop__", "__zray_transient__"
+START_HOOK, DECLARATION = "__zray_start__", "__zray_transient__"
 UNSET: Any = object()
 """The value of an attribute that does not exist."""
 _WRAPPER_DEPTH = knobs.tunes(3)
