@@ -155,10 +155,11 @@ class Activations:
         """Return the tasks and threads that end with a key, but not those of its running call."""
         if (activation := key.activation) is None:
             return []
+        running = key.turn if key.turn is not None and key.turn.end is None else None
         tasks = [
             task
             for task, each in (activation.tasks or {}).items()
-            if not task.done() and (each.call is None or each.call is not key.turn or key.turn.end)
+            if not (task.done() or (running and each.call is running))
         ]
         shared = shared_tasks(tasks, self._store.instance_class, key.value)
         threads = filter(is_running, activation.threads)

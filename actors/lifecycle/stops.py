@@ -58,6 +58,7 @@ class SerialStops:
         if is_stopped:
             instance.restart = partial(self._restart, instance, stopper.has_stopped_work)
         if recovery is not None:
+            recovery.needs_setup = True
             _save(instance, recovery)
         return True
 

@@ -14,7 +14,8 @@ class CallJournal(Protocol):
     """The journal of one incarnation."""
 
     is_restored: bool
-    shares_worker: bool
+    needs_setup: bool
+    """Whether a call may first need a switch of a shared worker, or Instance.restart()."""
     """Whether each use needs activate()."""
     run: Callable[[ActorCall, CoalescedSpan | None], None]
     """Logs a call, runs it and commits it."""

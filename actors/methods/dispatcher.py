@@ -157,7 +157,7 @@ class Dispatcher:
                 current_task.local.set(running)
             while taken is not None:
                 if recovery is not None:
-                    if recovery.shares_worker or type(taken) is not ActorCall or instance.restart:
+                    if recovery.needs_setup or type(taken) is not ActorCall:
                         self.run_journaled(instance, taken, span)
                     else:  # Inlines run_journaled().
                         recovery.run(taken, span)

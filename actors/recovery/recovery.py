@@ -85,7 +85,7 @@ class Recovery:
         self.executor = parts.executor
         self.run: Callable[[ActorCall, CoalescedSpan | None], None] = parts.executor.run
         self.cancel_children: Callable[[Iterable[int], bool], None] = cancellations.cancel_children
-        self._switcher, self.shares_worker = switcher, switcher is not None
+        self._switcher, self.needs_setup = switcher, switcher is not None
         self.timers = parts.timers
         self.rng_state = parts.rng_state
         self.idempotency_keys = IdempotencyKeys()

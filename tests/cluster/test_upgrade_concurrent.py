@@ -274,7 +274,9 @@ def test_a_receive_loop_loses_nothing_in_a_failed_and_a_good_upgrade(
         get(feed.__ray_terminate__.remote())
 
 
-def test_a_task_and_a_socket_with_an_empty_hook_end_in_a_shared_worker_that_lives_on(node, tmp_path):
+def test_a_task_and_a_socket_with_an_empty_hook_end_in_a_shared_worker_that_lives_on(
+    node, tmp_path
+):
     class Ticker:
         version = 1
 

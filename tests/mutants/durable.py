@@ -327,8 +327,10 @@ DURABLE = (
     Fault(
         "commits: a key leaves memory with its method's task",
         "actors/keyed/activations.py",
-        "return has_task or has_timer",
-        "return has_timer",
+        "if key.is_busy or self._must_stay(key):\n                self.keys.move_to_end(key.packed)\n"
+        "            elif self.needs_last_turn(key):",
+        "if key.is_busy:\n                self.keys.move_to_end(key.packed)\n"
+        "            elif False:",
         _PLAIN + "keeps_its_key_in_memory",
     ),
     Fault(

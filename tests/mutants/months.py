@@ -80,8 +80,8 @@ MONTHS = (
     Fault(
         "months: in a planned stop, a slow call stalls its shard",
         "brokers/actor_manager/planned_stops.py",
-        "(is_late or is_slow)",
-        "is_late",
+        "(is_late or is_slow or",
+        "(is_late or",
         _STOPS + "test_a_balancing_move_is_postponed_and_then_happens_under_load",
     ),
     Fault(

@@ -76,8 +76,8 @@ PLAIN_PYTHON = (
     Fault(
         "plain-python: an eviction loses the work of a task",
         "actors/keyed/activations.py",
-        "(had_tasks or hasattr(",
-        "(hasattr(",
-        "tests/cluster/test_upgrade_background.py -k an_eviction",
+        "bool(had_work or self._has_end_hook)",
+        "False",
+        "tests/cluster/test_stop_hook.py -k an_eviction",
     ),
 )

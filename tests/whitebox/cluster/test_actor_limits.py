@@ -207,7 +207,7 @@ def test_the_texts_of_a_huge_crash_are_truncated():
     assert len(str(raised.value)) < 20_000
 
 
-@pytest.mark.reaches("actors.methods.unfinished_work._NAMES_SHOWN", 1)
+@pytest.mark.reaches("actors.methods.stop_hook._NAMES_SHOWN", 1)
 def test_a_refused_upgrade_counts_the_calls_that_it_does_not_name():
     @zray.remote
     class Blocked:
