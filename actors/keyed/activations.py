@@ -33,7 +33,7 @@ from zray.serialization.start_hook import (
 from zray.stored_collections import StoredCollection
 
 from ..method_warnings import warn_once
-from ..methods.background_work import Work, describe, is_running, owned_by, shared_tasks
+from ..methods.background_work import Work, describe, is_running, live_work, owned_by, shared_tasks
 from ..methods.dispatcher import Dispatcher
 from ..methods.stop_hook import ADVICE, Stop, Stopper, some_of
 from ..recovery.recorded_clocks import monotonic as _now
@@ -92,6 +92,7 @@ class Activations:
         """Whether any key has had objects that its state leaves out."""
         self._may_refuse = may_refuse
         """False for a class that an earlier release has stored, which no edit can repair."""
+        self.newest_thread = threading.enumerate()[-1:]
         self._unsavable: set[tuple[str, type]] = set()
         """The undeclared attributes from __zray_start__ that have passed the check, with types."""
 
@@ -140,11 +141,10 @@ class Activations:
             return False
         if has_stop_hook(key.value):
             return activation.refused_at is not None and _now() < activation.refused_at + _RETRY_S
-        if activation.refused_at is None:
-            if not self.work_of(key):
-                return False
-            activation.refused_at = _now()
-        elif _now() > activation.refused_at + _RETRY_S:
+        if not self.work_of(key):
+            return False
+        activation.refused_at = activation.refused_at or _now()
+        if _now() > activation.refused_at + _RETRY_S:
             warn_once(
                 f"the keys of {self._store.instance_class.__name__} stay in memory while they have"
                 f" tasks, and their shard is above its limit. {ADVICE}"
@@ -202,9 +202,7 @@ class Activations:
             return key.value
         turn.is_journaled, first = False, self._session.tasks.next_number
         try:
-            key.transient = (
-                self._start(key) if has_start_hook(key.value) else run_start_hook(key.value)
-            )
+            key.transient = self._start(turn)
         finally:
             turn.is_journaled, live = True, self._session.timers
             numbers = range(first, self._session.tasks.next_number)
@@ -221,16 +219,23 @@ class Activations:
         return key.value
 
     @calls_user_code
-    def _start(self, key: ActiveKey) -> Transient:
+    def _start(self, turn: Turn) -> Transient:
         """Run __zray_start__, and refuse a class whose keys would lose what it has created."""
-        value, activation, before = key.value, key.activation, threading.enumerate()
-        assert activation is not None
-        transient = run_start_hook(value, self._fibers.drive)
-        if (after := threading.enumerate()) != before:
-            activation.threads = (*owned_by(value, {*after} - {*before}, is_shared=False),)
-        if not self._may_refuse:
-            return transient
-        transient.may_refuse = True
+        key = turn.key
+        transient = run_start_hook(key.value, self._fibers.drive)
+        if self._may_refuse and has_start_hook(key.value):
+            transient.may_refuse = True
+            self.note_threads(turn)
+            try:
+                self._check_started(key, transient)
+            except errors.ZrayError:
+                key.transient = transient
+                self.shut_down(key, self._fibers.drive)  # Each further call starts more work.
+                raise
+        return transient
+
+    def _check_started(self, key: ActiveKey, transient: Transient) -> None:
+        value = key.value
         if not has_stop_hook(value) and (names := some_of(map(describe, self.work_of(key)))):
             raise errors.UserError(
                 f"{self._store.label(key.packed)} has started its {names} in {START_HOOK}, so it"
@@ -240,7 +245,12 @@ class Activations:
         if not created <= self._unsavable:
             self._store.codec.refuse_undeclared(value, transient)
             self._unsavable |= {each for each in created if not issubclass(each[1], CONTAINERS)}
-        return transient
+
+    def note_threads(self, turn: Turn) -> None:
+        """Find the threads of a turn's key, if any thread has started since the turn's start."""
+        if (newest := threading.enumerate()[-1:]) != turn.newest_thread:
+            self.newest_thread = turn.newest_thread = newest
+            turn.activation.threads = (*owned_by(turn.key.value, live_work(()), is_shared=False),)
 
     @calls_user_code
     def stop(self, turn: Turn, stop: Stop) -> bool:

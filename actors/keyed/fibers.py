@@ -178,6 +178,8 @@ class Fibers:
     def _on_key_task_done(self, activation: Activation, task: asyncio.Task[Any]) -> None:
         assert activation.tasks is not None
         call = activation.tasks.pop(task).call
+        if not activation.tasks:
+            activation.refused_at = None
         if call is None or call.is_finished:
             self.scheduler.on_task_done(activation)
 

@@ -96,7 +96,7 @@ class Activation:
     stored_generators: Generators | None = None
     tasks: dict[Task[Any], KeyTask] | None = None
     threads: tuple[Work, ...] = ()
-    """Those that __zray_start__ has started."""
+    """Those that a turn has started, and that use the key's instance."""
     refused_at: float | None = None
     """The time at which its work has first prevented an eviction, or its hook has failed."""
     is_undone = False
@@ -223,6 +223,8 @@ class Turn:
     answer: Answer | None = None
     is_answered = False
     """Whether its request id has decided the outcome, so that the method does not run."""
+    newest_thread: object = None
+    """The newest thread that the shard knew at the start of the turn."""
     progress: Any = None
     record_count = 0
     """The number of rows with its attempts."""

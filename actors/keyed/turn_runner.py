@@ -320,10 +320,12 @@ class TurnRunner:
 
     def _execute(self, turn: Turn) -> EncodedState | None:
         """Run the method. Return the new state, or None if the turn must be undone."""
+        turn.newest_thread = self._activations.newest_thread
         while True:
             self._calls.execute(self._methods, turn.call, turn.running)
             if not (turn.has_crashed and self._prepare_retry(turn)):
                 break
+        self._activations.note_threads(turn)
         if turn.end is not None and turn.end[0] == EXITED and not turn.is_killed:
             self._activations.stop(turn, Stop(may_refuse=False))
         turn.may_park = False

@@ -15,8 +15,7 @@ class CallJournal(Protocol):
 
     is_restored: bool
     needs_setup: bool
-    """Whether a call may first need a switch of a shared worker, or Instance.restart()."""
-    """Whether each use needs activate()."""
+    """Whether a call may first need activate(), or Instance.restart()."""
     run: Callable[[ActorCall, CoalescedSpan | None], None]
     """Logs a call, runs it and commits it."""
     cancel_children: Callable[[Iterable[int], bool], None]

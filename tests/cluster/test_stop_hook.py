@@ -256,6 +256,18 @@ def test_a_task_keeps_a_key_without_the_hook_in_memory(node, tmp_path):
     wait_until(lambda: get(key.read.remote()) == "done")
 
 
+def test_the_thread_of_a_call_keeps_its_key_in_memory(node, tmp_path):
+    class InThread(Export):
+        def start(self, path):
+            threading.Thread(target=lambda: asyncio.run(self.run(path)), daemon=True).start()
+
+    keys, key = create(InThread, "key")
+    get(key.start.remote(tmp_path / "go"))
+    fill_memory(keys)
+    (tmp_path / "go").touch()
+    wait_until(lambda: get(key.read.remote()) == "done")
+
+
 def test_a_key_commits_what_its_finished_task_has_changed(node, tmp_path):
     class Viewed(Export):
         @zray.method(read_only=True)

@@ -11,6 +11,7 @@ from collections.abc import Collection, Generator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
+from zray.protocol.method_names import STOP_HOOK
 from zray.serialization.start_hook import UNSET, set_attributes
 
 from .. import rng_state
@@ -63,6 +64,8 @@ class HookRunner:
         if before is not None and self._digest(names) == before:
             set_attributes(instance.value, assigned)
             return
+        with self._parts.outside_journal():
+            getattr(instance.value, STOP_HOOK, bool)()  # Only a plain actor replays.
         self.run_again({name: each.earlier for name, each in replaced.items() if name in left_out})
 
     def run_again(self, resources: Mapping[str, Any] = {}) -> None:
