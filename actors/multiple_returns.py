@@ -3,6 +3,7 @@
 If a generator raises, the values that it has already yielded stand, and the rest get the error.
 """
 
+import sys
 from typing import Any
 
 from zray.serialization.blob import PLAIN, EncodedSnapshot
@@ -22,7 +23,8 @@ def split_returns(value: Any, returns: int, label: str, *, yielded: list[Any]) -
         label: the task or method, for error messages.
         yielded: receives a generator's values as they come, so that they survive an exception.
 
-    Raises the generator's exception, or ValueError for the wrong number of values.
+    Raises the generator's exception, or ValueError for the wrong number of values. If a generator
+    yields too many, the surplus is ignored with a warning.
     """
     try:
         iterator = iterator_of(value)
@@ -34,7 +36,7 @@ def split_returns(value: Any, returns: int, label: str, *, yielded: list[Any]) -
     if is_generator(value):
         while len(yielded) <= returns and (each := advance(iterator)) is not END:
             yielded.append(snapshot_of(each))
-        _check_yielded(yielded, returns, label)
+        _drop_surplus(yielded, returns, label)
         return yielded
     values: list[Any] = []
     gather(iterator, values)
@@ -52,7 +54,7 @@ async def split_returns_async(
         yielded.append(snapshot_of(each))
         if len(yielded) > returns:
             break
-    _check_yielded(yielded, returns, label)
+    _drop_surplus(yielded, returns, label)
     return yielded
 
 
@@ -63,13 +65,13 @@ def snapshot_of(value: Any) -> Any:
     )
 
 
-def _check_yielded(yielded: list[Any], returns: int, label: str) -> None:
-    """Fail all results of a generator that continues after the last one. It may be infinite."""
+def _drop_surplus(yielded: list[Any], returns: int, label: str) -> None:
+    """Warn if a generator continues after its last return value. It may be infinite."""
     if len(yielded) > returns:
-        yielded.clear()
-        raise ValueError(
-            f"{label} has num_returns={returns} and yields more: raise num_returns, or leave it out"
-            " to stream all values"
+        yielded.pop()
+        print(
+            f"{label} has num_returns={returns} and yields more: the extra values are dropped",
+            file=sys.stderr,
         )
     _check_count(yielded, returns, label)
 

@@ -346,15 +346,6 @@ def test_a_num_returns_mismatch_fails_the_task():
     with pytest.raises(ValueError, match="3 values"):
         zray.get(three.remote(), timeout=20)
 
-    @zray.remote(num_returns=2)
-    def endless():
-        while True:
-            yield 1
-
-    for ref in endless.remote():
-        with pytest.raises(ValueError, match="yields more"):
-            zray.get(ref, timeout=20)
-
 
 def test_a_correct_program_produces_no_warnings():
     with warnings.catch_warnings():

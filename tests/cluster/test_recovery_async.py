@@ -46,7 +46,7 @@ class Account:
         self.beaten = asyncio.Event()
         self.keep_alive = asyncio.create_task(self._beat())
 
-    async def __ray_shutdown__(self):
+    async def __zray_stop__(self):
         await self._next_beat()
         (self.folder / "shut down").touch()
 

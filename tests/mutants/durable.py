@@ -327,7 +327,8 @@ DURABLE = (
     Fault(
         "commits: a key leaves memory with its method's task",
         "actors/keyed/activations.py",
-        "if key.is_busy or self._must_stay(key):\n                self.keys.move_to_end(key.packed)\n"
+        "if key.is_busy or self._must_stay(key):\n"
+        "                self.keys.move_to_end(key.packed)\n"
         "            elif self.needs_last_turn(key):",
         "if key.is_busy:\n                self.keys.move_to_end(key.packed)\n"
         "            elif False:",
