@@ -27,6 +27,7 @@ The life of an actor:
     exit_requests.py       makes sys.exit() end the actor, even if the exception is caught
     background_work.py     the asyncio tasks and threads that run beside the calls
     background_errors.py   reports the exceptions of such tasks
+    delayed_callbacks.py   gives each call_later() of user code such a task
     stop_hook.py           ends that work before a last save
     references.py          follows references from running code and from globals
 

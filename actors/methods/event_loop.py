@@ -25,6 +25,7 @@ from zray.protocol import knobs
 from .. import current_task
 from ..actor_call import ActorCall
 from .background_work import owned_by
+from .delayed_callbacks import new_actor_loop
 from .dispatcher import Dispatcher
 from .instance import Instance, Method
 from .mailbox import Group
@@ -53,7 +54,7 @@ class EventLoop:
         self._dispatcher, self._calls = dispatcher, dispatcher.calls
         self._context = dispatcher.context
         self._on_loop_exit = on_loop_exit
-        self.loop = external or asyncio.new_event_loop()
+        self.loop = external or new_actor_loop()
         self.create_unwatched = self.loop.create_task
         """Creates the task of a call, whose exception goes to its caller."""
         if external is None:

@@ -17,7 +17,7 @@ from typing import Any
 
 from zray.serialization.containers import CONTAINERS, values_in
 
-_RUNNING = (asyncio.Task, threading.Thread, concurrent.futures.Executor)
+_RUNNING = (asyncio.Task, asyncio.TimerHandle, threading.Thread, concurrent.futures.Executor)
 _FUTURES = (asyncio.Future, concurrent.futures.Future)
 _IO_PACKAGES = ("asyncio", "selectors", "socket", "ssl", "uvloop", "zmq")
 _IO_METHODS = ("close", "cancel", "register", "term")

@@ -28,6 +28,7 @@ from zray.protocol.limits import BLOCKED_AFTER_S
 
 from .. import current_task
 from ..generators import iterate_async
+from .delayed_callbacks import ActorLoop
 
 if TYPE_CHECKING:
     from ..execution_context import ExecutionContext
@@ -56,7 +57,7 @@ class _Selector(selectors.DefaultSelector):  # gevent removes EpollSelector.
         return self._select(timeout)
 
 
-class _Loop(asyncio.SelectorEventLoop):
+class _Loop(ActorLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Any, *args: Any
     ) -> Any:
