@@ -235,3 +235,30 @@ def test_a_durable_group_resumes_and_its_state_can_be_deleted(node, tmp_path):
 def test_bad_arguments_are_raised_by_the_constructor(node, arguments, error):
     with pytest.raises(error):
         zray.ActorGroup(Member, **arguments)
+
+
+@pytest.mark.slow
+def test_a_retried_task_repeats_its_choice_of_journaled_members(node, tmp_path):
+    @zray.remote(recovery="state", num_cpus=0)
+    class Ledger:
+        def __init__(self):
+            self.rows = []
+
+        def add(self, row):
+            self.rows.append(row)
+
+        def read(self):
+            return self.rows
+
+    @zray.remote
+    def record(ledgers, job):
+        get([ledgers.add.remote((job, part)) for part in range(2)])
+        if not (crashed := tmp_path / str(job)).exists():
+            crashed.touch()
+            os._exit(1)
+
+    ledgers = zray.ActorGroup(Ledger, size=3)
+    for job in range(5):
+        get(record.remote(ledgers, job))
+    rows = [row for each in get(ledgers.all.read.remote()) for row in each]
+    assert sorted(rows) == [(job, part) for job in range(5) for part in range(2)]

@@ -26,13 +26,13 @@ from zray.client.core_worker import CoreWorker
 from zray.groups.fan_out import SharedArguments, is_disconnected, is_interrupting, observe
 from zray.options.table import ActorOptions, MethodOptions
 from zray.protocol import version
-from zray.protocol.specs import GROUP_CLASS_PREFIX, DurableSpec
+from zray.protocol.specs import GROUP_CLASS_PREFIX, DurableSpec, is_repeatable
 from zray.remote_function import CalledWithOptions, refused
 from zray.serialization.annotations import signature_of
 from zray.serialization.routing_keys import Key, hash_key, jump_hash, pack_key
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from .coordinator import Coordinator, CoordinatorClass, GroupSpec
+from .coordinator import Coordinator, CoordinatorClass, GroupSpec, View
 from .reviver import reviver_class
 from .views import Choice, Membership, all_members, call, least_busy
 
@@ -276,7 +276,7 @@ class GroupMethod(CalledWithOptions):
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         """Submit the call. For ``all``, return a list with the result of each member, in order."""
         try:
-            members = self._membership.choose(self._choice)
+            members = self._membership.choose(self._choice_of_call())
         except errors.NodeDiedError as error:
             return [refused(error, 1)] if self._choice is all_members else refused(error, 1)
         name, runtime = self._name, self._membership.runtime
@@ -298,6 +298,27 @@ class GroupMethod(CalledWithOptions):
             encoded = shared.for_call()
             refs.append(method.remote(*[encoded] * len(args), **dict.fromkeys(kwargs, encoded)))
         return refs
+
+    def _choice_of_call(self) -> Choice:
+        """Return the choice for one call, which is the same in each attempt of a task.
+
+        Only the journaled member that has run a call can recognize its repeat.
+        """
+        membership, worker = self._membership, self._membership.runtime.hooks.worker
+        if worker is None or self._choice is all_members:
+            return self._choice
+        group = membership.name or membership.coordinator._actor_id.hex()
+        if (turn := worker.ancestry_of_children(f"{group}.any.{self._name}", 1)) is None:
+            return self._choice
+
+        def in_turn(view: View) -> Sequence[ActorHandle]:
+            member = view.members[(int.from_bytes(turn.family) + turn.ordinal) % len(view.members)]
+            is_deduplicated = member._route.is_journaled and not is_repeatable(
+                member._specs, self._name
+            )
+            return (member,) if is_deduplicated else self._choice(view)
+
+        return in_turn
 
     def options(self, **options: Any) -> GroupMethod:
         """Return a copy of this method whose calls use other options."""
