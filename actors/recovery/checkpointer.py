@@ -8,8 +8,8 @@ actor keeps a *snapshot* in memory. The next snapshot or checkpoint usually repl
 gets it only if that call blocks, or writes a record, which a later checkpoint would supersede.
 A call that cannot block (blocking_analysis.py) needs no snapshot.
 
-If a call of a single actor with recovery="state" leaves a state that cannot be pickled, the actor
-*rolls back*: it restarts from its last checkpoint, and the next incarnation fails that call. If
+If a call of a single actor needs a checkpoint, and leaves a state that cannot be pickled, the actor
+*rolls back*: it restarts from its journal, and the next incarnation fails that call. If
 several calls share the checkpoint and none has a snapshot, they run again, each with its own.
 
 A checkpoint depends on earlier records: the deduplication table, code, archived objects and the
@@ -257,7 +257,9 @@ class Checkpointer:
         if encoded is not None:
             self._write(encoded, started_at)
             return
-        if self._takes_snapshots and (self._log.unlogged or self._has_rolled_back):
+        if self._log.is_replayed or (
+            self._takes_snapshots and (self._log.unlogged or self._has_rolled_back)
+        ):
             self._roll_back()
             return
         if self._durability is not None:
@@ -278,7 +280,7 @@ class Checkpointer:
         if self._snapshot is not None:
             self._commits.rewind(self._snapshot.position)
             self._write_snapshot()
-        calls = self._log.unlogged
+        calls = [self._outgoing.attempts.call] if self._log.is_replayed else self._log.unlogged
         suspects = calls[self._savable_calls :]
         # With checkpoint_every, the call to blame may have its reply already.
         if not suspects or (self._instance.spec.checkpoint_every or 1) > 1:
@@ -590,7 +592,7 @@ class Checkpointer:
         self.failure = f"its state can't be pickled: {error.__cause__}; at fault: {at_fault}"
         if self._log.is_replayed:
             print(
-                f"{instance.description} keeps its whole journal, and can't be recovered after a"
-                f" call has submitted a task: {self.failure}",
+                f"{instance.description} keeps its whole journal, and fails a call that needs a"
+                f" checkpoint, such as one that submits a task: {self.failure}",
                 file=sys.stderr,
             )

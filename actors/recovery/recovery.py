@@ -28,9 +28,8 @@ The invariant is that every reply a caller has seen can be reproduced from the j
 The state consists of the instance's attributes and the global random generators. Class attributes,
 globals and threads are not part of it, and datetime.now(), an unseeded random.Random(), files and
 the network are not recorded. The journal therefore has a checksum of each result. Recovery fails
-with ReplayError if a replayed result differs, if a replay has killed
-three incarnations in a row, if the journal is damaged, or if a call of an actor with
-recovery="replay" needed a checkpoint and the state could not be pickled.
+with ReplayError if a replayed result differs, if a replay has killed three incarnations in a row,
+or if the journal is damaged.
 """
 
 import contextlib

@@ -180,16 +180,18 @@ class Restorer:
         checkpointer, log = self._parts.checkpointer, self._log
         has_started = self._hook.run()
         log.archive.write_code()
-        if self._parts.durability is not None:
-            if checkpointer.encode() is None:
-                raise errors.SerializationError(checkpointer.failure)
-            checkpointer.write()
-        elif log.interactions.has_interacted():
-            checkpointer.write()
+        if self._parts.durability is not None or log.interactions.has_interacted():
+            self._write_first_checkpoint()
         elif has_started or not log.is_replayed:
             checkpointer.write_optional(may_postpone=False)
         else:
             checkpointer.write_if_small()
+
+    def _write_first_checkpoint(self) -> None:
+        checkpointer = self._parts.checkpointer
+        if checkpointer.encode() is None:
+            raise errors.SerializationError(checkpointer.failure)
+        checkpointer.write()
 
     # -- An actor with a past --------------------------------------------------------------------
 
@@ -278,11 +280,10 @@ class Restorer:
 
     def _finish_creation_again(self) -> None:
         """Checkpoint after __init__, because the first incarnation may have died in it."""
-        checkpointer = self._parts.checkpointer
         if self._log.interactions.has_interacted() or self._parts.durability is not None:
-            checkpointer.write()
+            self._write_first_checkpoint()
         else:
-            checkpointer.write_if_small()
+            self._parts.checkpointer.write_if_small()
 
     def _resume(self, version: ClassVersion, construct: Construct) -> bool:
         """Recover the state of an earlier run. Return whether a new checkpoint has it."""

@@ -15,7 +15,13 @@ from numpy.random import rand
 import zray
 from tests.cluster.observing import keep_printed
 from tests.waiting import wait_until
-from zray.errors import ActorDiedError, OptionError, ReplayError, WorkerCrashedError
+from zray.errors import (
+    ActorDiedError,
+    OptionError,
+    ReplayError,
+    SerializationError,
+    WorkerCrashedError,
+)
 from zray.state import ask
 
 
@@ -194,15 +200,17 @@ def test_an_unpicklable_state_is_reported_with_the_attribute_at_fault(node, monk
             self.count += 1
             return self.count
 
-        def pid(self):
-            return os.getpid()
+        def add_and_read_pid(self):
+            self.count += 1
+            return os.getpid()  # A replay cannot repeat that, so the call needs a checkpoint.
 
     locks = Locks.remote()
     assert zray.get([locks.add.remote() for _ in range(3)], timeout=20) == [1, 2, 3]
-    pid = pid_of(locks)  # This call cannot be replayed.
-    os.kill(pid, signal.SIGKILL)
-    with pytest.raises(ReplayError, match=r"cannot pickle '_thread.lock' .* at fault: self.lock"):
-        zray.get(locks.add.remote(), timeout=20)
+    with pytest.raises(SerializationError, match=r"'_thread.lock' .* at fault: self.lock"):
+        zray.get(locks.add_and_read_pid.remote(), timeout=20)
+    assert zray.get(locks.add.remote(), timeout=20) == 4
+    zray.kill(locks, no_restart=False)
+    assert zray.get(locks.add.remote(), timeout=20) == 5
     wait_until(lambda: "keeps its whole journal" in printed.getvalue())
     assert "Traceback" not in printed.getvalue()
 
@@ -380,6 +388,14 @@ def test_unrecoverable_actors_are_rejected_with_the_reason(node):
 
     with pytest.raises(ActorDiedError, match="lock"):
         zray.get(Holds.remote().hold.remote(), timeout=20)
+
+    @zray.remote(recovery="replay")
+    class NeedsCheckpoint:
+        def __init__(self):
+            self.lock, self.pid = threading.Lock(), os.getpid()
+
+    with pytest.raises(ActorDiedError, match=r"at fault: self\.lock"):
+        zray.get(NeedsCheckpoint.remote().__ray_ready__.remote(), timeout=20)
 
 
 @pytest.mark.parametrize("how", ["put", "call"])
