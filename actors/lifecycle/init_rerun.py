@@ -59,7 +59,8 @@ async def rerun_on_state(value: Any, init: Callable[[], Any], started: Started) 
             if users <= work and (users or id(each) in held):
                 del before[name]
         guard.verify(before)
-        _Loader(value, held).load(guard.saved, guard.ignored)
+        if reason := _Loader(value, held).load(guard.saved, guard.ignored):
+            raise errors.UserError(reason)
     for name, key in guard.undone.items():
         warn_once(
             f"the upgrade of {type(value).__name__} keeps the saved {key!r} of its attribute"
@@ -89,7 +90,8 @@ async def rerun_on_blank(
             raise refusal
         saved = {name: each for name, each in saved.items() if not is_resource(fresh.get(name))}
         set_attributes(value, saved)
-        _Loader(value, _held_by(started(), value)).load(saved, fresh)
+        if reason := _Loader(value, _held_by(started(), value)).load(saved, fresh):
+            print(f"zray: {reason}", file=sys.stderr)  # A rollback cannot refuse.
 
 
 class _Guard:
@@ -286,13 +288,16 @@ class _Loader:
         self._merged: dict[int, Any] = {id(value): value}
         """The object that stands for each saved one, by the id of that."""
         self._moved: dict[int, Any] = {}
+        self._failure = ""
 
-    def load(self, saved: dict[str, Any], fresh: dict[str, Any]) -> None:
+    def load(self, saved: dict[str, Any], fresh: dict[str, Any]) -> str:
+        """Move the data, and return why the work lacks some of it, or ""."""
         for name in saved.keys() & fresh.keys():
             if not self._held.keys().isdisjoint(reachable([fresh[name]], type(self._value))):
                 self._merge(saved[name], fresh[name])
         moved = {k: self._merged[id(v)] for k, v in saved.items() if id(v) in self._moved}
         set_attributes(self._value, moved)
+        return self._failure
 
     def _merge(self, old: Any, new: Any) -> Any:
         value, held, merged, merge = self._value, self._held, self._merged, self._merge
@@ -315,10 +320,9 @@ class _Loader:
             merged[id(old)] = new
             self._moved[id(old)] = old
         elif _checksum(new, value) != _checksum(old, value):
-            print(
-                f"zray: the background work of {type(value).__name__} has got a new"
-                f" {type(new).__name__} from __init__, and not the saved one. {_ADVICE}",
-                file=sys.stderr,
+            self._failure = (
+                f"the background work of {type(value).__name__} has got a new"
+                f" {type(new).__name__} from __init__, and not the saved one. {_ADVICE}"
             )
         return merged[id(old)]
 

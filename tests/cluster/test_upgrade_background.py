@@ -207,3 +207,21 @@ def test_an_upgrade_waits_for_the_jobs_of_an_executor():
     zray.get([actor.accept.remote(0.2) for _ in range(3)])
     zray.upgrade(actor, Pooled)
     assert run(actor, lambda self: self.done) == [0.2] * 3
+
+
+def test_work_that_would_keep_a_new_object_in_place_of_the_saved_one_fails_the_upgrade():
+    class Sampler:
+        def __init__(self):
+            self.rng = rng = random.Random()
+            self.task = asyncio.create_task(self.sample(rng))
+
+        async def sample(self, rng):
+            await asyncio.Event().wait()
+
+        async def __zray_stop__(self):
+            pass
+
+    actor = zray.remote(Sampler).remote()
+    with pytest.raises(UpgradeError, match=r"has got a new Random.*__zray_start__"):
+        zray.upgrade(actor, Sampler)
+    zray.get(actor.__ray_ready__.remote(), timeout=60)
