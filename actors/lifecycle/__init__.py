@@ -8,6 +8,7 @@ Files:
     upgrade.py             the worker's side of zray.upgrade() and of other reloads
     planned_stop.py        holds the queued calls before a move or the node's stop
     last_saves.py          then has the actors stop their background work
+    one_way_work.py        waits for the tasks whose references an actor has dropped
     stops.py               stops the background work of a serial actor, and saves it
     init_rerun.py          runs __init__ again without a change of the state
     state_transfer.py      the checkpoint with which an actor without a journal moves

@@ -26,6 +26,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import CRASHED, EXITED, JOB_ENDED, KILLED, NODE_STOPS, EndReason
 from zray.protocol.ids import number_of, object_id, owner_of
+from zray.protocol.limits import HANDOVER_WAIT_S
 from zray.protocol.method_names import KEEP_TIMER, LAST_CHECKPOINT, STORE_SUBSCRIPTIONS
 from zray.protocol.rows import ActorStart, ShardCounts
 from zray.protocol.specs import NEW, CodeChange
@@ -51,7 +52,7 @@ from ..methods.plain_executor import PlainExecutor
 from ..methods.quiescence import Quiescence
 from ..methods.self_waits import SelfWaits
 from ..methods.serial_loop import SerialLoop
-from ..methods.stop_hook import Stop, run_now
+from ..methods.stop_hook import Stop, report_ended, run_now
 from ..methods.thread_pool import ThreadPools
 from ..recovery.cancellation import Cancellations
 from ..recovery.context_switch import ContextSwitcher
@@ -60,6 +61,7 @@ from ..recovery.state_store import HasStore
 from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorEnd, captured_group_of
 from .dead_callers import DeadCallers
+from .one_way_work import await_one_way_work
 from .state_transfer import restore_transfer
 from .stops import SerialStops
 from .upgrade import Upgrades
@@ -794,9 +796,21 @@ class ActorExecutor:
         else:
             runtime.hand_over(self.ending())
 
+    def _await_tasks(self, instance: Instance) -> None:
+        """Let an actor's one-way tasks finish, unless they end with the job or the node."""
+        reason = self.context.exiting or ""
+        if reason == JOB_ENDED or reason.startswith(NODE_STOPS) or not instance.ended:
+            return
+        with suppress(errors.NodeDiedError):
+            if left := await_one_way_work(self.context.runtime, HANDOVER_WAIT_S):
+                cause = f"none has finished within {HANDOVER_WAIT_S:g} s. Keep the actor alive"
+                report_ended(instance.description, f"{left} unfinished tasks", cause)
+
     def close(self) -> None:
         """Run the shutdown hooks and exit functions, and then report the actors' exits."""
         instances = list(self.instances.values())
+        if instances and not self.context.shared:
+            self._await_tasks(instances[0])  # Before the state drops the references that it holds.
         for instance in instances:
             if instance.error is None and (loop := self._shut_down(instance)) is not None:
                 loop.wait_for_hooks()

@@ -12,20 +12,24 @@ waited for a result in this round. They would start that backlog, because a mail
 
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from math import inf
 from threading import Thread
 
+from zray import errors
 from zray.client.handover import BRIEF_S, Ending
 from zray.net.retry import start_thread
 from zray.protocol.ids import is_external_process
+from zray.protocol.limits import UPGRADE_DRAIN_S
 from zray.protocol.messages import Admission, Quiesce, QuiesceReply
 
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
 from ..methods.executor import RunningCall
-from ..methods.stop_hook import POLL_S
+from ..methods.stop_hook import POLL_S, report_ended
 from .actor_executor import ActorExecutor
 from .last_saves import LastSaves
+from .one_way_work import await_one_way_work
 
 _now = time.monotonic
 _RELEASE = Quiesce(b"", hold_s=0.0)
@@ -147,10 +151,21 @@ class PlannedStop:
         if self._handover is None:
             ending = Ending(wait_s=BRIEF_S, will_repeat=has_journal, keeps_timers=True)
             self._handover = Thread(
-                target=self._runtime.hand_over, args=(ending,), name="zray-handover", daemon=True
+                target=self._finish_work, args=(ending,), name="zray-handover", daemon=True
             )
             start_thread(self._handover)
         return not self._handover.is_alive()
+
+    def _finish_work(self, ending: Ending) -> None:
+        """Let the one-way tasks finish, which end with this worker, and hand the calls over."""
+        with suppress(errors.NodeDiedError):
+            left = await_one_way_work(self._runtime, UPGRADE_DRAIN_S)
+            if self._handover is None:
+                return  # The node has called the stop off.
+            if left:
+                cause = f"none has finished within {UPGRADE_DRAIN_S:g} s"
+                report_ended("a worker", f"{left} unfinished tasks", cause)
+        self._runtime.hand_over(ending)
 
     # -- The Hold protocol -----------------------------------------------------------------------
 

@@ -26,6 +26,7 @@ from ..methods.executor import NotQuiescentError
 from ..methods.instance import Instance
 from ..methods.saved_state import SavedState
 from ..methods.stop_hook import Stop, upgrade_stop
+from .one_way_work import await_one_way_work
 from .state_transfer import StateTransfer
 from .stops import SerialStops
 
@@ -66,7 +67,16 @@ class Upgrades:
             if is_repeat or not executor.quiesce(instance, spec.drain_timeout_s):
                 return ""  # The caller asks for the result, and tries again if there is none.
             stop = upgrade_stop(spec.drain_timeout_s, cancels_tasks=cancels_tasks)
-            if (saved := self._stop_and_save(instance, stop)) is not None:
+            if left := self._await_one_way_work(instance, stop):
+                stop.refusal = (
+                    f"it has submitted {left} tasks or calls without keeping their references, and"
+                    f" none has finished within {stop.timeout_s:g} s. They would end with its"
+                    " process. If they only take longer, raise drain_timeout"
+                )
+                return stop.obstacle
+            saved = self._stop_and_save(instance, stop)
+            self._await_one_way_work(instance, stop)  # The hooks may have submitted more.
+            if saved is not None:
                 if saved.failure:
                     change = change._replace(stage=ROLLBACK, failure=_reason(saved.failure))
                 self._transfers[instance] = StateTransfer(self._context, instance, saved)
@@ -77,6 +87,16 @@ class Upgrades:
             return f"its state can't be saved: {error}. {advice}"
         changes.next = change
         return ""
+
+    def _await_one_way_work(self, instance: Instance, stop: Stop) -> int:
+        if self._context.shared or not stop.may_refuse:  # A shared worker outlives its actor.
+            return 0
+
+        def is_lost(route: ActorRoute) -> bool:
+            is_stored = instance.recovery is not None and route.is_journaled
+            return not (is_stored or route.actor == instance.actor)
+
+        return await_one_way_work(self._context.runtime, stop.timeout_s, is_lost)
 
     def _stop_and_save(self, instance: Instance, stop: Stop) -> SavedState | None:
         try:

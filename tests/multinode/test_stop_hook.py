@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import psutil
@@ -174,3 +175,27 @@ def test_classes_that_the_last_release_has_stored_need_no_declaration(place, tmp
             assert run(programs / "python", "-c", STORED, node, step) == [str(count)] * 2
         finally:
             run(programs / "zray-node", "stop", "--dir", node)
+
+
+def test_a_drain_lets_the_one_way_tasks_of_a_moving_actor_finish(cluster, tmp_path):
+    @zray.remote(num_cpus=1)
+    def send(name):
+        time.sleep(0.5)
+        (tmp_path / f"{name}.mail").touch()
+
+    class Mailer:
+        def submit(self):
+            for name in range(12):
+                send.remote(name)
+
+    cluster.add_node(num_cpus=1)
+    leaving = cluster.add_node(num_cpus=1, resources={"slot": 1})
+    zray.init(cluster.address)
+    mailer = create(Mailer, "plain", "")
+    get(mailer.__ray_ready__.remote())
+    cluster.add_node(num_cpus=0, resources={"slot": 1})
+    get(mailer.submit.remote())
+    cli = Path(sys.executable).with_name("zray-node")
+    command = [cli, "drain", "self", "--timeout", "60", "--dir", leaving.directory]
+    subprocess.run(command, stdin=subprocess.DEVNULL, check=True, timeout=90)
+    wait_until(lambda: len([*tmp_path.glob("*.mail")]) == 12)
