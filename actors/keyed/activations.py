@@ -44,7 +44,7 @@ from .key_random import KeyRandom
 from .run_queue import RunQueue
 from .shard_store import ShardStore
 from .timers import KeyTimer, KeyTimers
-from .turn import NOTHING_STORED, REACTIVATE, STOP, ActiveKey, Turn
+from .turn import NOTHING_STORED, REACTIVATE, STOP, Activation, ActiveKey, Turn
 
 if TYPE_CHECKING:
     from .stored_refs import Ref
@@ -258,7 +258,8 @@ class Activations:
         key, label = turn.key, self._store.label(turn.key.packed)
         if key.transient is None:
             return True
-        stopper = Stopper(self._context, label, key.value, partial(self.work_of, key))
+        retry = partial(self._hub.soon, partial(self._restart, key, turn.activation))
+        stopper = Stopper(self._context, label, key.value, partial(self.work_of, key), retry)
         turn.is_journaled = False  # No repeat of the turn would make the same calls.
         try:
             is_stopped: bool = self._fibers.drive(stopper.stop(stop))
@@ -269,6 +270,12 @@ class Activations:
             if not stop.patience_s:  # No caller learns why an eviction has failed.
                 print(f"zray: {stop.refusal}. The key stays in memory", file=sys.stderr)
         return is_stopped
+
+    def _restart(self, key: ActiveKey, activation: Activation) -> None:
+        if key.activation is activation:
+            self._queue.add_own_turn(key, STOP, Stop(may_refuse=True, patience_s=0.0))
+            if key.hook_timers:
+                self._timers.request(key.packed, REACTIVATE, key.packed)
 
     def reactivate(self, turn: Turn) -> None:
         """Activate a marked key, unless it has ended since the request."""
@@ -312,6 +319,16 @@ class Activations:
                 f"{self._store.label(key.packed)} keeps its earlier state, because the new one"
                 f" can't be pickled: {error}"
             ) from error
+
+    def is_midway(self, key: ActiveKey) -> bool:
+        """Return whether a key has work that may yet remove an unpicklable value from its state."""
+        if not self.work_of(key):
+            return False
+        try:
+            self.encode(key)
+        except errors.SerializationError:
+            return True
+        return False
 
     def save(self, turn: Turn, encoded: EncodedState, *, has_ended_timer: bool) -> None:
         """Write the rows of a key's state. Its timers have been committed."""

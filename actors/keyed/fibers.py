@@ -180,7 +180,7 @@ class Fibers:
         call = activation.tasks.pop(task).call
         if not activation.tasks:
             activation.refused_at = None
-        if call is None or call.is_finished:
+        if (call is None or call.is_finished) and not _is_awaited(task):
             self.scheduler.on_task_done(activation)
 
     def take(self, variables: Context | None) -> greenlet:
@@ -364,6 +364,12 @@ class Fibers:
             return end.value
 
 
+def _is_awaited(task: asyncio.Task[Any]) -> bool:
+    """Return whether another task waits for this one, and so is in the middle of its own work."""
+    graph = asyncio.capture_call_graph(task, limit=0)
+    return graph is not None and bool(graph.awaited_by)
+
+
 def driven_by(frame: FrameType | None) -> Any:
     """Return the coroutine of a suspended fiber with this innermost frame, if it is in drive()."""
     is_driving = frame is not None and frame.f_code is Fibers.drive.__code__
@@ -396,8 +402,12 @@ class _TaskBody(Coroutine[Any, Any, Any]):
             return self._inner.cr_await
         return None if self._fiber is None else driven_by(self._fiber.gr_frame)
 
+    @property
+    def cr_frame(self) -> FrameType | None:
+        return getattr(self._inner, "cr_frame", None)
+
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._inner, name)  # Libraries inspect cr_frame and the like.
+        return getattr(self._inner, name)  # Libraries inspect cr_code and the like.
 
     def __await__(self) -> Generator[Any]:
         raise TypeError("await the task, not its coroutine")

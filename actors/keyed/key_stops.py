@@ -10,7 +10,7 @@ from zray.protocol import knobs
 from zray.serialization.start_hook import has_stop_hook
 
 from ..methods.background_work import describe
-from ..methods.stop_hook import END_S, Stop, report_ended, some_of
+from ..methods.stop_hook import END_S, Stop, some_of
 from .activations import Activations
 from .run_queue import RunQueue
 from .shard_store import ShardStore
@@ -25,7 +25,7 @@ class _Progress:
     def __init__(self) -> None:
         self.keys: list[ActiveKey] = []
         """Those whose last turn may not have finished."""
-        self.rounds = 0
+        self.rounds = self.settled = 0
         self.due_at = 0.0
         """The time by which the next of those turns has finished, unless a call holds it up."""
 
@@ -53,7 +53,8 @@ class KeyStops:
         due_at = min(_now() + max(stop.timeout_s, stop.patience_s) + END_S, stop.deadline) + END_S
         while progress.keys and not progress.keys[-1].is_in(stop):
             progress.keys.pop()
-            progress.due_at = due_at
+        if progress.settled != stop.settled:
+            progress.settled, progress.due_at = stop.settled, due_at
         if progress.keys and _now() < progress.due_at:
             return False
         keys = [*filter(self._needs_stop, queue.keys.values())]
@@ -82,10 +83,10 @@ class KeyStops:
 
     def _give_up(self, key: ActiveKey, stop: Stop) -> None:
         """Refuse or report the work of a key that has had no last turn."""
-        if not (names := some_of(map(describe, self._activations.work_of(key)))):
+        if not (work := self._activations.work_of(key)):
             return
         label, cause = self._store.label(key.packed), "a running call has held up its stop"
         if stop.may_refuse:
-            stop.refusal = f"{label} still runs its {names}, and {cause}"
+            stop.refusal = f"{label} still runs its {some_of(map(describe, work))}, and {cause}"
         else:
-            report_ended(label, names, cause)
+            stop.report(label, work, cause)

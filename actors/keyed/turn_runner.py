@@ -245,7 +245,8 @@ class TurnRunner:
         is_plain = (
             turn.local is None and call.returns != BATCHED and not turn.target.idempotency_key
         )
-        if (is_plain and not self._parts.attempts.earlier) or self._admit(turn):
+        is_early = call.method == SAVE and self._activations.is_midway(key)
+        if not is_early and ((is_plain and not self._parts.attempts.earlier) or self._admit(turn)):
             if key.is_copy:
                 self._read(turn)
                 encoded = None

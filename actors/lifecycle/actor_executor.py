@@ -122,7 +122,7 @@ class ActorExecutor:
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
         self._gc_at = 0.0
         self._task_watchers = WeakValueDictionary[int, BackgroundErrors]()
-        self.stops = SerialStops(self.calls)
+        self.stops = SerialStops(self.calls, self.between_calls)
         self._upgrades = Upgrades(context, self.stops)
         self._system_methods: dict[str, Callable[..., Any]] = {
             STORE_SUBSCRIPTIONS: lambda instance: _require_journal(instance).store_subscriptions(),

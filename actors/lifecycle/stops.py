@@ -5,7 +5,7 @@ or another actor's hook may call it. The actor then runs __zray_start__ again.
 """
 
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 
@@ -17,7 +17,8 @@ from zray.serialization.start_hook import START_HOOK, has_start_hook, has_stop_h
 from ..methods.background_work import work_of
 from ..methods.call_executor import CallExecutor
 from ..methods.instance import Instance
-from ..methods.stop_hook import Stop, Stopper, run_now
+from ..methods.stop_hook import END_S, Stop, Stopper, run_now
+from ..recovery.recorded_clocks import monotonic
 from ..recovery.recovery import Recovery, recovery_of
 from ..recovery.replay.hook_runner import HookRunner
 from ..recovery.state_store import HasStore
@@ -26,13 +27,26 @@ from ..recovery.state_store import HasStore
 class SerialStops:
     """The stops of one worker's serial actors. They run in the thread of the actor's calls."""
 
-    def __init__(self, calls: CallExecutor) -> None:
-        self._context, self._calls = calls.context, calls
+    def __init__(self, calls: CallExecutor, between_calls: Callable[..., None]) -> None:
+        self._context, self._calls, self._between_calls = calls.context, calls, between_calls
 
     def _stopper(self, instance: Instance) -> Stopper:
         loops = [] if instance.loop is None else [instance.loop.asyncio_loop]
         find = partial(work_of, instance.value, loops, self._context.shared)
-        return Stopper(self._context, instance.description, instance.value, find)
+        retry = partial(self._context.call_soon, partial(self._retry, instance))
+        return Stopper(self._context, instance.description, instance.value, find, retry)
+
+    def _retry(self, instance: Instance) -> None:
+        def stop_and_start() -> None:
+            if self.stop(instance, Stop(may_refuse=True)) and instance.restart is not None:
+                instance.restart()
+
+        def wait() -> None:
+            with self._context.runtime.lock:
+                due_at = monotonic() + END_S
+                self._context.runtime.timers.set_alarm(self._stopper(instance).retry, due_at)
+
+        self._between_calls(instance, stop_and_start, if_busy=wait)
 
     def is_needed(self, instance: Instance) -> bool:
         """Return whether a serial actor has a hook to run, or work whose changes may be unsaved."""

@@ -66,7 +66,7 @@ class Quiescence:
     def __init__(self, context: ExecutionContext, instance: Instance, stop: Stop) -> None:
         self._context, self._instance, self._stop = context, instance, stop
         self._value, self._timeout_s = instance.value, stop.timeout_s
-        self.stopper = Stopper(context, instance.description, self._value, self._work)
+        self.stopper = Stopper(context, instance.description, self._value, self._work, self._retry)
 
     def stop_and_save(self) -> SavedState:
         """Take the steps after await_calls() and return the state, or raise NotQuiescentError."""
@@ -141,6 +141,19 @@ class Quiescence:
         if shutdown_hook is not None:
             await _call(shutdown_hook)
 
+    def _retry(self) -> None:
+        def stop_and_start() -> None:
+            instance, stop = self._instance, Stop(may_refuse=True)
+            Quiescence(self._context, instance, stop).stop_work()
+            if stop.refusal:
+                instance.restart, instance.is_stopping = None, False
+            else:
+                self._restart()
+
+        if self._instance.may_stop and not self._instance.ended:
+            self._instance.is_stopping = True
+            start_thread(threading.Thread(target=stop_and_start, name="zray-method", daemon=True))
+
     def _restart(self) -> None:
         """Start the work again after stop_work(), because the actor goes on."""
         instance = self._instance
@@ -156,7 +169,7 @@ class Quiescence:
         if has_start_hook(self._value):
             self._run(START_HOOK, start, self._timeout_s)
         if instance.construction is not None:
-            text = "goes on after a cancelled stop, but without the work that __init__ has started"
+            text = "goes on after a stop, but without the work that __init__ has started"
             print(f"zray: {instance.description} {text}. Use {START_HOOK}", file=sys.stderr)
         instance.is_stopping = False
 

@@ -13,9 +13,9 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from math import inf
@@ -42,6 +42,12 @@ ADVICE = (
     f"Add a method that lets the work finish, such as `async def {STOP_HOOK}(self): await"
     " self.queue.join()`. An empty one lets zray cancel the work"
 )
+_LATE_ADVICE = (
+    "If the hook still ends that work, zray starts it again, and what calls have queued for it"
+    " until then is lost"
+)
+_POLL_S_MAX = knobs.tunes(0.2)
+"""The longest pause between two looks at the work. A shard may wait for thousands of keys."""
 _NAMES_SHOWN = knobs.counts(5)
 """The number of calls, tasks or threads that a message names. It counts the others."""
 _SIGNAL = signal.SIGRTMIN + 1
@@ -56,13 +62,25 @@ class Stop:
     timeout_s: float = UPGRADE_DRAIN_S
     """The time limit of each hook."""
     patience_s: float = END_S
-    """The wait for the tasks of calls, if the class has no hook."""
+    """The wait for the tasks of calls, if the class has no hook. It counts from `began_at`."""
     deadline: float = inf
     """The time.monotonic() that cuts both short."""
     refusal: str = ""
     """Set if an actor or a key goes on with its work."""
     failure: str = ""
     """Set if a hook has raised an exception or has overrun its limit."""
+    began_at: float = field(default_factory=_now)
+    settled: int = 0
+    """The number of instances whose hook or wait is over."""
+    _reports: int = 0
+
+    def report(self, actor: str, work: list[Work], cause: str) -> None:
+        """Print the work that this stop ends, for the first few keys of a shard."""
+        self._reports += 1
+        if self._reports <= _NAMES_SHOWN:
+            report_ended(actor, some_of(map(describe, work)), cause)
+        elif self._reports == _NAMES_SHOWN + 1:
+            print("zray: so do more keys of that shard", file=sys.stderr)
 
     @property
     def obstacle(self) -> str:
@@ -79,10 +97,13 @@ class Stopper:
     name: str
     value: Any
     find: Callable[[], list[Work]]
+    retry: Callable[[], None]
+    """Has the instance stop and start again. The I/O thread calls it."""
     around_hook: Callable[[], AbstractContextManager[None]] = nullcontext
     """The context of the hook's own code, between two awaits."""
     has_stopped_work: bool = False
     """Whether the hook has run or a task was cancelled, so the instance must start again."""
+    _hook: asyncio.Task[str] | None = None
 
     @calls_user_code
     async def stop(self, stop: Stop) -> bool:
@@ -94,23 +115,35 @@ class Stopper:
     @calls_user_code
     async def settle(self, stop: Stop) -> bool:
         """Let the work finish. Return False, with `stop.refusal`, if it must go on."""
-        if has_stop_hook(self.value):
+        if has_hook := has_stop_hook(self.value):
             self.has_stopped_work = True
             limit_s = max(0.0, min(stop.timeout_s, stop.deadline - _now()))
-            if not (cause := await self._run_hook(limit_s)):
-                return True
-            stop.failure, advice = cause, "The hook may have stopped other work"
+            cause, advice = await self._run_hook(limit_s), _LATE_ADVICE
+            stop.failure = cause or stop.failure
         else:
-            until = min(_now() + stop.patience_s, stop.deadline)
+            until = min(stop.began_at + stop.patience_s, stop.deadline)
             await _wait(lambda: not any(map(_may_end, self.find())), until)
             cause, advice = f"its class has no {STOP_HOOK}", ADVICE
-        if not (names := some_of(map(describe, self.find()))):
-            return True
-        if stop.may_refuse:
+        stop.settled += 1
+        work = [each for each in self.find() if each is not self._hook] if cause else []
+        if work and stop.may_refuse:
+            names = some_of(map(describe, work))
             stop.refusal = f"{self.name} still runs its {names}, and {cause}. {advice}"
+            if has_hook:
+                self.retry_after(work)
             return False
-        report_ended(self.name, names, cause if self.has_stopped_work else f"{cause}. {advice}")
+        if work:
+            stop.report(self.name, work, cause if has_hook else f"{cause}. {advice}")
+        if self._hook is not None:
+            self._hook.cancel()
         return True
+
+    def retry_after(self, work: list[Work]) -> None:
+        """Call `retry` once a part of the work has ended, perhaps because of a failed hook."""
+        runtime = self.context.runtime
+        action = partial(self.retry_after, work) if all(map(is_running, work)) else None
+        with runtime.lock:
+            runtime.timers.set_alarm(action or self.retry, _now() + _POLL_S_MAX)
 
     async def cancel_tasks(self) -> None:
         """Cancel the tasks after settle(), and report the work that does not end."""
@@ -125,25 +158,37 @@ class Stopper:
 
     @calls_user_code
     async def _run_hook(self, limit_s: float) -> str:
-        """Run __zray_stop__, and return why it has failed, or ""."""
+        """Run __zray_stop__, and return why it has failed, or "".
+
+        A late async hook goes on, because its cancellation would reach the task that it awaits.
+        """
         until, late = _now() + limit_s, f"its {STOP_HOOK} has not returned within {limit_s:.3g} s"
-        timeout = None
         try:
             with self.around_hook():
                 result = _call_until(self.context.runtime, getattr(self.value, STOP_HOOK), until)
-            if isawaitable(result):
-                async with asyncio.timeout(until - _now()) as timeout:
-                    await run_in_steps(lambda: result, self.around_hook)
         except _Overrun:
             return late
-        except asyncio.CancelledError:
-            if (task := asyncio.current_task()) is not None and task.cancelling():
-                raise  # Otherwise the hook has only awaited a task that it had cancelled.
         except Exception as error:
-            if timeout is None or not timeout.expired():
-                self.context.report_failure(f"{self.name}.{STOP_HOOK}", error)
-                return f"its {STOP_HOOK} has raised {one_line(error)}"
-        return late if timeout is not None and timeout.expired() else ""
+            return self._failure(error)
+        if not isawaitable(result):
+            return ""
+        hook = self._hook = asyncio.create_task(self._await_hook(result))
+        await asyncio.wait([hook], timeout=until - _now())
+        if not hook.done():
+            return late
+        return "" if hook.cancelled() else hook.result()  # It may await a task that it cancels.
+
+    @calls_user_code
+    async def _await_hook(self, result: Awaitable[Any]) -> str:
+        try:
+            await run_in_steps(lambda: result, self.around_hook)
+        except Exception as error:
+            return self._failure(error)
+        return ""
+
+    def _failure(self, error: Exception) -> str:
+        self.context.report_failure(f"{self.name}.{STOP_HOOK}", error)
+        return f"its {STOP_HOOK} has raised {one_line(error)}"
 
 
 def upgrade_stop(drain_timeout_s: float, *, cancels_tasks: bool) -> Stop:
@@ -176,11 +221,13 @@ def _may_end(work: Work) -> bool:
 
 
 async def _wait(is_done: Callable[[], bool], until: float) -> None:
-    while not is_done() and _now() < until:
+    began_at = _now()
+    while not is_done() and (now := _now()) < until:
+        pause_s = min(POLL_S + (now - began_at) / 2, _POLL_S_MAX, until - now)
         if asyncio._get_running_loop() is None:
-            time.sleep(POLL_S)
+            time.sleep(pause_s)
         else:
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(pause_s)
 
 
 # -- The time limit of a plain hook --------------------------------------------------------------

@@ -216,6 +216,41 @@ def test_a_hook_that_overruns_its_limit_fails_the_upgrade_and_loses_nothing(node
     wait_until(lambda: get(actor.read.remote()) == ROWS)
 
 
+class Sentinel(Flusher):
+    """Its hook awaits the loop, which ends after its batch."""
+
+    async def flush(self):
+        while not self.buffer:
+            await asyncio.sleep(0.001)
+        batch, self.buffer, self.busy = self.buffer, [], True
+        await self.gate.wait()
+        self.written += batch
+
+    async def __zray_stop__(self):
+        await self.task
+
+
+class LateJoining(Threaded):
+    def __zray_stop__(self):
+        self.items.put(None)
+        self.thread.join()
+
+
+@pytest.mark.parametrize(("cls", "kind"), pairs(Sentinel, LateJoining, ["plain", "state", "key"]))
+def test_work_that_a_late_hook_ends_keeps_its_items_and_starts_again(node, cls, kind):
+    def is_restarted(self):
+        return not self.gate.is_set()
+
+    target, actor = create(cls, kind)
+    get(actor.add.remote(ROWS))
+    with pytest.raises(UpgradeError, match="has not returned"):
+        zray.upgrade(target, cls, drain_timeout=0.3)
+    get(actor.open.remote())
+    wait_until(lambda: get(actor.__ray_call__.remote(is_restarted)))
+    get([actor.add.remote(ROWS), actor.open.remote()])
+    wait_until(lambda: get(actor.read.remote()) == ROWS * 2)
+
+
 class Failing(Stopping):
     async def __zray_stop__(self):
         await super().__zray_stop__()
@@ -266,6 +301,31 @@ def test_the_thread_of_a_call_keeps_its_key_in_memory(node, tmp_path):
     fill_memory(keys)
     (tmp_path / "go").touch()
     wait_until(lambda: get(key.read.remote()) == "done")
+
+
+def test_a_key_is_not_saved_in_the_middle_of_its_task(node, tmp_path):
+    class Paged(Export):
+        async def run(self, path):
+            self.status = "half"
+            await asyncio.gather(asyncio.sleep(0), asyncio.sleep(0))
+            for _ in range(20):  # A turn would start meanwhile.
+                await asyncio.sleep(0)
+            self.lock = threading.Lock()
+            asyncio.get_running_loop().create_task(asyncio.sleep(0))
+            (path.parent / "half").touch()
+            await super().run(path)
+            self.lock = None
+
+        @zray.method(read_only=True)
+        def view(self):
+            return self.status
+
+    _keys, key = create(Paged, "key")
+    get(key.start.remote(tmp_path / "go"))
+    wait_until((tmp_path / "half").exists)
+    assert {get(key.view.remote()) for _ in range(20)} == {"running"}
+    (tmp_path / "go").touch()
+    wait_until(lambda: get(key.view.remote()) == "done")
 
 
 def test_a_key_commits_what_its_finished_task_has_changed(node, tmp_path):
