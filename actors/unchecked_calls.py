@@ -1,33 +1,56 @@
 """Fails a retried task if a journaled actor has refused one of its calls, and nobody has read that.
 
-Only a retry's calls can be refused (recovery/call_matching.py), so only a retry waits for its
-one-way calls before it returns. An actor may itself be waiting for the task, so the wait has a
-limit.
+An actor refuses a call only while an earlier attempt's call of that method is unclaimed
+(recovery/call_matching.py). So a retry asks each actor or key for the number of those calls, ahead
+of its own first call. At its end, it waits only until as many of its own have succeeded.
+
+An actor may itself be waiting for the task, so the wait has a limit.
 """
 
+import pickle
+from collections import Counter
 from typing import Any, NamedTuple
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
-from zray.protocol import knobs, outcome
+from zray.protocol import knobs, outcome, version
 from zray.protocol.ids import owner_of
+from zray.protocol.method_names import (
+    EARLIER_CALLS,
+    EARLIER_CALLS_SINCE,
+    IF_EXISTS,
+    IdempotencyKey,
+    method_field,
+    with_idempotency_key,
+)
 from zray.protocol.sweep import Sweep
 from zray.refs import ObjectRef
 from zray.serialization.exceptions import report_or_error_of
-from zray.session.routes import ActorRoute
+from zray.session.routes import RESTARTING, ActorRoute
 
 from .task_ancestry import TaskAttempt
 
 _STALL_S = knobs.tunes(120.0)
 """The time for which a retried task waits at its end for the next reply of a journaled actor. The
-task then fails with CallRecoveryError."""
+task then succeeds, and its worker reports a later refusal as an unhandled error."""
 _SUBMITTER_STALL_S = 1.0
-"""The same time for the actor that has submitted the task, and so probably waits for its result.
-The task then succeeds, and its worker reports a later refusal as an unhandled error."""
+"""The same time for the actor that has submitted the task, and so probably waits for its result."""
+
+
+class _Receiver:
+    """One actor or key that an attempt calls."""
+
+    def __init__(self, route: ActorRoute) -> None:
+        self.route = route
+        self.earlier: ObjectRef[Any] | None = None
+        """The reply to EARLIER_CALLS: the count for each method, or None if that is unknown."""
+        self.succeeded = Counter[str]()
+        """The number of this attempt's calls of each method that have returned a value."""
 
 
 class _Call(NamedTuple):
-    route: ActorRoute
+    receiver: _Receiver
+    method: str
     ref: ObjectRef[Any]
 
 
@@ -37,57 +60,72 @@ class UncheckedCalls:
     def __init__(self, runtime: CoreWorker, attempt: TaskAttempt) -> None:
         self._runtime = runtime
         self._submitters = {*map(owner_of, (*attempt.ancestors, attempt.task_id))}
+        self._receivers: dict[tuple[ActorRoute, bytes | None], _Receiver] = {}
         self._calls: list[_Call] = []
         self._sweep = Sweep()
 
-    def add(self, route: ActorRoute, number: int) -> None:
+    def count_earlier(self, route: ActorRoute, key: bytes | None, call: IdempotencyKey) -> None:
+        """Ask an actor or key for the calls of earlier attempts, if `call` is the first to it."""
+        if (route, key) in self._receivers:
+            return
+        runtime, receiver = self._runtime, _Receiver(route)
+        is_first = self._receivers.setdefault((route, key), receiver) is receiver
+        if is_first and version.in_use() >= EARLIER_CALLS_SINCE:
+            options = {} if key is None else {"key": key, IF_EXISTS: True}
+            query = IdempotencyKey(call.parent, 0, [], call.tag)
+            field = with_idempotency_key(method_field(EARLIER_CALLS, "", options), query)
+            number = runtime.actors.call(route, field, 1, (), {}, -1, None)
+            receiver.earlier = ObjectRef(runtime, number)
+            with runtime.lock:
+                runtime.session.references.unhandled_errors.ignore(number)
+
+    def add(self, route: ActorRoute, method: str, key: bytes | None, number: int) -> None:
         """Hold a reference to a new call, and release those of the calls that have succeeded."""
         runtime = self._runtime
         if self._sweep.is_due(len(self._calls)):
-            self._calls = [each for each in self._calls if self._may_be_refused(each)]
+            self._calls = [each for each in self._calls if not self._settle(each)]
         with runtime.lock:
             runtime.session.references.add(number)
-            self._calls.append(_Call(route, ObjectRef(runtime, number)))
+            ref: ObjectRef[Any] = ObjectRef(runtime, number)
+        self._calls.append(_Call(self._receivers[route, key], method, ref))
 
-    def _may_be_refused(self, call: _Call) -> bool:
-        result = self._runtime.results.get(call.ref.key)
-        return result is None or (
-            result[0] == outcome.ERROR
-            and isinstance(report_or_error_of(result[1:]), errors.CallRecoveryError)
-        )
+    def _settle(self, call: _Call) -> bool:
+        """Count a call if it has succeeded. Return whether it has a reply that is no refusal."""
+        if (result := self._runtime.results.get(call.ref.key)) is None:
+            return False
+        if result[0] == outcome.ERROR:
+            return not isinstance(report_or_error_of(result[1:]), errors.CallRecoveryError)
+        call.receiver.succeeded[call.method] += 1
+        return True
+
+    def _is_decided(self, call: _Call) -> bool:
+        """Return whether a call has its reply, or no earlier call is left to refuse it for."""
+        results, receiver = self._runtime.results, call.receiver
+        if call.ref.key in results:
+            return True
+        reply = None if receiver.earlier is None else results.get(receiver.earlier.key)
+        counts = pickle.loads(reply) if reply and reply[0] == outcome.PICKLE else None
+        return counts is not None and counts.get(call.method, 0) <= receiver.succeeded[call.method]
 
     def check(self) -> None:
-        """Wait for all replies. Raise the first CallRecoveryError that the task has not read."""
+        """Wait for the calls that may be refused. Raise the first unread CallRecoveryError."""
         runtime, stalled = self._runtime, set[ActorRoute]()
         unread = runtime.session.references.unhandled_errors.keys
         for call in self._calls:
-            if call.route in stalled:
-                continue
-            if not self._await_reply(call):
-                stalled.add(call.route)
-            elif self._may_be_refused(call) and unread.get(call.ref.key) is not None:
+            if call.receiver.route not in stalled and not self._await_decision(call):
+                stalled.add(call.receiver.route)
+            has_reply = call.ref.key in runtime.results
+            if has_reply and not self._settle(call) and unread.get(call.ref.key) is not None:
                 runtime.getter.mark_all_retrieved(each.ref for each in self._calls)
                 runtime.getter.get_one(call.ref, None)
 
-    def _await_reply(self, call: _Call) -> bool:
+    def _await_decision(self, call: _Call) -> bool:
         """Wait while the actor answers any calls. Return False if it may wait for this task."""
-        runtime, route, key = self._runtime, call.route, call.ref.key
-        is_submitter = route.process in self._submitters
-        while key not in runtime.results:
+        route = call.receiver.route
+        while True:
             before = len(route.pending)
-            runtime.receiver.wait_until(
-                lambda: key in runtime.results, _SUBMITTER_STALL_S if is_submitter else _STALL_S
-            )
-            if key in runtime.results or len(route.pending) < before:
-                continue
-            if route.process in self._submitters:
+            limit_s = _SUBMITTER_STALL_S if route.process in self._submitters else _STALL_S
+            if self._runtime.receiver.wait_until(lambda: self._is_decided(call), limit_s):
+                return True
+            if len(route.pending) >= before and route.state != RESTARTING:
                 return False
-            reason = f"actor {route.class_name} has answered none of its calls for {_STALL_S:g} s"
-            raise errors.CallRecoveryError(
-                f"this retry of a task cannot learn whether its calls are refused: {reason}. Have"
-                " the task wait for them, or declare their methods with"
-                " @zray.method(deduplicate=False) if a call may run twice",
-                actor_id=route.actor.hex(),
-                reason=reason,
-            )
-        return True

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from heapq import heappop, heappush
-from itertools import islice
+from itertools import chain, islice
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -21,7 +21,7 @@ from zray.client.call_timers import Timer
 from zray.client.core_worker import CoreWorker
 from zray.host.boot_clock import RESUME_CHECK_S
 from zray.protocol import knobs, outcome
-from zray.protocol.ids import number_of
+from zray.protocol.ids import number_of, owner_of
 from zray.protocol.method_names import END_KEY_TIMER, IF_EXISTS, key_of, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.serialization.exceptions import encode_exception
@@ -209,8 +209,9 @@ class KeyTimers:
         with self._store.refs.loading(TIMER + key.slot + timer_id):
             call = TimerCall(*self._store.codec.loads(row.payload))
         senders = self.table.senders
-        # The call of a late sender may be waiting in the mailbox.
-        if call.kept_id and not senders.is_gone(timer_id) and (key.mailbox.inbox or not is_late):
+        has_sender = call.kept_id and not senders.is_gone(timer_id)
+        # The call of a late sender may be waiting in the key's mailbox, or in the shard's.
+        if has_sender and (not is_late or key.mailbox.inbox or self._has_backlog(timer_id)):
             senders.wait(
                 timer_id, due, partial(self.request, key.packed, FIRE, timer_id, due, True)
             )
@@ -242,6 +243,12 @@ class KeyTimers:
         self._in_flight.on_tick(timer.tick)
         if row.period_s is None:
             changes[timer] = result
+
+    def _has_backlog(self, timer_id: bytes) -> bool:
+        """Return whether the shard has yet to route any call from the sender of a kept timer."""
+        mailbox, sender = self._instance.mailbox, owner_of(timer_id)
+        with self._instance.lock:
+            return any(each.client == sender for each in chain(mailbox.parked, mailbox.inbox))
 
     def end(
         self, turn: Turn, activate: Callable[[Turn], object], timer_id: bytes, error: bytes

@@ -26,6 +26,7 @@ from zray.host import interpreter
 from zray.protocol import knobs, outcome
 from zray.protocol.arguments import StoredValues, unpack_record
 from zray.protocol.ids import ObjectId
+from zray.protocol.method_names import END_TIMER, KEEP_TIMER
 from zray.serialization import blob
 from zray.serialization.containers import CONTAINERS
 from zray.serialization.lazy_imports import LazyImport
@@ -108,12 +109,23 @@ class BlockingAnalysis:
         is_plain = call.returns >= 0 and data[0] == outcome.PICKLE and not may_name_code(data)
         if is_plain and reach is not None and call.method in reach.methods:
             return True  # The call before it has left `has_only_computed` set.
+        if self._only_stores_timer(call):
+            self.has_only_computed = True
+            return True
         is_declared = call.returns >= 0 and self.declaration(call) is False
         # A declared method may store anything, so the result outlasts only one that is proven too.
         if self._reach is not None or (may_begin and not is_declared and self.debt_s <= 0):
             self._analyze(call)
         self.has_only_computed = is_declared or self._reach is not None
         return self.has_only_computed
+
+    def _only_stores_timer(self, call: ActorCall) -> bool:
+        """Return whether a call adds or removes a kept timer, and runs none of the user's code."""
+        name = call.method if type(call.method) is str else call.target.name
+        try:
+            return name == END_TIMER or (name == KEEP_TIMER and not self._code_in(call.arguments))
+        except Exception:  # The arguments may name code that fails to load.
+            return False
 
     def _analyze(self, call: ActorCall) -> None:
         name = call.method if type(call.method) is str else call.target.name

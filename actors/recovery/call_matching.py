@@ -69,6 +69,12 @@ class CallMatcher:
         """The candidates, oldest first, each with its fingerprint."""
         self._unmatched = defaultdict[tuple[Callee, int], OrderedDict[int, None]](OrderedDict)
         """The same entries by fingerprint."""
+        self._earlier = defaultdict[bytes | None, dict[str, set[int]]](dict)
+        """The entries that other attempts have made, claimed or not, by key and method."""
+
+    def count_earlier(self, key: bytes | None) -> dict[str, int]:
+        """Return the number of calls that other attempts have made of each method of a key."""
+        return {name: len(entries) for name, entries in self._earlier.get(key, {}).items()}
 
     @property
     def has_unmatched(self) -> bool:
@@ -79,6 +85,8 @@ class CallMatcher:
         """Index a new or changed entry."""
         claim = next((each for each in claims if each.attempt == self._attempt), None)
         same = callee, claims[0].fingerprint
+        if claim is not claims[0]:
+            self._earlier[callee.key].setdefault(callee.name, set()).add(position)
         if claim is None:
             self._unclaimed[callee][position] = claims[0].fingerprint
             self._unmatched[same][position] = None

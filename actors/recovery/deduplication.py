@@ -6,6 +6,7 @@ stored result is then copied into a new object for the new caller. Entries with 
 share one object (content addressing).
 """
 
+import pickle
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -20,6 +21,7 @@ from zray.protocol.attempts import split_attempt
 from zray.protocol.ids import ObjectId, node_of, object_id, return_number, task_number_of
 from zray.protocol.method_names import (
     ATTEMPT_BYTES,
+    EARLIER_CALLS,
     TAG,
     CallTarget,
     IdempotencyKey,
@@ -217,6 +219,10 @@ class Deduplicator:
         table, has_refs = self.table, key.tag[-1]
         if key.finished:
             self._forget(key.finished)
+        if not key.position and call.target.name == EARLIER_CALLS:  # See unchecked_calls.py.
+            is_known = key.parent not in table.marks
+            counts = table.matcher(key).count_earlier(call.target.key) if is_known else None
+            return [(call.client, call.number, pickle.dumps(counts, 5), True)]
         if table.is_first(key):
             if has_refs:
                 self._claims[call] = self._claim_of(call, key)

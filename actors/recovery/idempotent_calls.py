@@ -39,6 +39,7 @@ from zray.protocol.method_names import (
     complete_prefix,
     group_of,
     idempotent_prefix,
+    key_of,
     name_of,
     options_of,
     public_name,
@@ -54,10 +55,11 @@ from .. import current_task
 from ..execution_context import ExecutionContext
 from ..fingerprints import is_inherited
 from ..origins import running_origins
-from ..task_ancestry import TaskAttempt, running_attempt
+from ..task_ancestry import running_attempt
 from ..unchecked_calls import UncheckedCalls
 from .ancestor_receipts import AncestorReceipts
 from .call_matching import NESTED_BITS
+from .dedup_table import callee_of
 from .idempotency_keys import IdempotencyKeys, lane_at, lane_of
 
 _READY = "__ray_ready__"
@@ -183,6 +185,8 @@ class IdempotentCalls:
             return 0
         sent = self._encoded(route, args, kwargs)
         placed = idempotency_key = self._next_idempotency_key(parent, route, lane)
+        # A stream may be endless, and nobody starts one unread.
+        unchecked = None if journaled is not None or returns == STREAMING else self._unchecked()
         try:
             if journaled is not None:
                 values = _values_of(args, kwargs)
@@ -191,13 +195,18 @@ class IdempotentCalls:
                 retries = persistent(retries) if route.address else retries
             else:
                 placed.tag = self._tag_of(route, method, returns, args, kwargs, sent[0])
+                if unchecked is not None:
+                    unchecked.count_earlier(route, key_of(method), placed)
             field = with_idempotency_key(method, placed)
             number = call(route, field, returns, *sent, retries, *rest)
         except BaseException:
             with self._lock:
                 self.idempotency_keys.roll_back(route.identity, idempotency_key)
             raise
-        self._on_sent(route, method, returns, parent, lane_at(idempotency_key.position), number)
+        self._on_sent(route, method, parent, lane_at(idempotency_key.position), number)
+        if unchecked is not None:
+            with self._lock:
+                unchecked.add(route, *callee_of(method), number)
         return number
 
     def _encoded(
@@ -266,30 +275,24 @@ class IdempotentCalls:
         return TAG.pack(self._attempt, fingerprint, has_refs)
 
     def _on_sent(
-        self,
-        route: ActorRoute,
-        method: MethodField,
-        returns: int,
-        parent: ParentId,
-        lane: int,
-        number: int,
+        self, route: ActorRoute, method: MethodField, parent: ParentId, lane: int, number: int
     ) -> None:
         journaled = self._context.journaled
         self.idempotency_keys.record_number(route.identity, number, lane)
         if journaled is not None:  # Only the calls of one lane are answered in order.
             journaled.on_sent(route.identity + lane.to_bytes(POSITION_BYTES, "big"), number)
-        elif (attempt := running_attempt(self._context.queue.running)) and attempt.is_retry:
-            if returns != STREAMING:  # A stream may be endless, and nobody starts one unread.
-                self._check_later(attempt, route, number)
-        elif not lane:
+        elif not lane and self._unchecked() is None:
             self._cache_prefix(route, method, parent)
 
-    def _check_later(self, attempt: TaskAttempt, route: ActorRoute, number: int) -> None:
-        if (execution := current_task.current()) is not None:
-            with self._lock:
-                if execution.unchecked_calls is None:
-                    execution.unchecked_calls = UncheckedCalls(self._runtime, attempt)
-                execution.unchecked_calls.add(route, number)
+    def _unchecked(self) -> UncheckedCalls | None:
+        """Return the calls that the running task checks at its end, or None if it is no retry."""
+        attempt, execution = running_attempt(self._context.queue.running), current_task.current()
+        if attempt is None or execution is None or not attempt.is_retry:
+            return None
+        with self._lock:
+            calls = execution.unchecked_calls or UncheckedCalls(self._runtime, attempt)
+            execution.unchecked_calls = calls
+        return calls
 
     def _next_idempotency_key(
         self, parent: ParentId, route: ActorRoute, lane: int

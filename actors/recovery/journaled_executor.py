@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from zray.client.actor_client import STREAMING
 from zray.journal.checkpoints import Reply
-from zray.protocol.method_names import MethodField
+from zray.protocol.method_names import END_TIMER, KEEP_TIMER, MethodField
 from zray.protocol.outcome import RECORD
 from zray.serialization.instance_state import EncodedState
 from zray.serialization.stored_code import used as used_code
@@ -181,7 +181,12 @@ class JournaledExecutor(PlainExecutor):
         if not (self._log.is_replayed or call.is_pinned):
             self._checkpointer.analysis.on_unchecked_call(call)
         if commits.is_dirty:
-            method = call.method if type(call.method) is str else call.target.method
+            method = call.method if type(call.method) is str else call.target.name
+            if method == KEEP_TIMER and count == tracker.baseline + 1:
+                # The call has taken only the number of a placeholder, which no other process knows.
+                tracker.baseline, is_replayable = count, True
+            if method in (KEEP_TIMER, END_TIMER):
+                commits.require_checkpoint()  # This spares the snapshot that would detect a read.
             if is_replayable and self._shares_checkpoint(method):
                 following = self._log.queue[0]
                 self._checkpointer.defer(call, following, was_quick=commits.was_quick(method))
@@ -217,7 +222,7 @@ class JournaledExecutor(PlainExecutor):
         if policy_of and (policy := policy_of(following)) and policy.batch_size:
             return False  # That call may wait for its batch to fill.
         if following.method != method:
-            method = following.target.method
+            method = following.target.name  # The options of each delayed call are unique.
         return self._commits.may_wait_for(method)
 
     # -- Calls that do not run -------------------------------------------------------------------

@@ -85,7 +85,10 @@ class TimerCall(NamedTuple):
 
 def missing_timer_error(method: str) -> errors.CallRecoveryError:
     """Return the error of a delayed call whose kept timer has fired."""
-    reason = "the receiver has made the call itself, because its sender had died or was late"
+    reason = (
+        "an earlier attempt of its task has made or cancelled it, or the receiver has made it"
+        " because its sender had died or was late"
+    )
     text = f"this delayed call of {method} has no result, and does not run again: {reason}"
     return errors.CallRecoveryError(text, reason=reason)
 

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -45,7 +46,8 @@ def run(place, text, recovery, *, ends="killed"):
         kill_all(place, child)
     else:
         _out, err = child.communicate(timeout=60)
-        assert (child.returncode, err) == (0, "")
+        others = [each for each in err.splitlines() if "the exit waits for" not in each]
+        assert (child.returncode, others) == (0, [])
     return line
 
 
@@ -230,7 +232,69 @@ slow.work.remote(600)
 """
     child = place.launch(PRELUDE + program, "replay", "normally", embedded=True)
     _out, err = child.communicate(timeout=60)
-    assert "'slow' ends without a last checkpoint (it is busy)" in err
+    assert "'slow' ends without a last checkpoint (it is busy), and 1 calls" in err
+
+
+def test_the_exit_reports_a_busy_actor_that_is_not_durable(place):
+    program = """
+class Slow:
+    def work(self, seconds):
+        time.sleep(seconds)
+    def __zray_stop__(self):
+        pass
+slow = zray.remote(Slow).options(recovery="state").remote()
+zray.get(slow.work.remote(0))
+slow.work.remote(600)
+"""
+    child = place.launch(PRELUDE + program, "state", "normally", embedded=True)
+    _out, err = child.communicate(timeout=60)
+    assert "'Slow' ends before its __zray_stop__ has returned (it is busy), and 1 calls" in err
+    assert "durable" not in err
+
+
+SLOW_START = """
+import asyncio
+
+class Mail:
+    def __init__(self, _key=None):
+        self.rows = []
+    def __zray_start__(self):
+        time.sleep({start_s})
+    def add(self, row):
+        self.rows.append(row)
+    def read(self):
+        return self.rows
+
+class AsyncMail(Mail):
+    async def __zray_start__(self):
+        await asyncio.sleep({start_s})
+    async def read(self):
+        return self.rows
+
+cls = AsyncMail if "async" in {kind!r} else Mail
+if "key" in {kind!r}:
+    mail = zray.KeyedActors(cls, name="mail", shards=1, durable="state")["a"]
+else:
+    mail = create(cls, "mail")
+"""
+READS_MAIL = """
+give_up_at = time.monotonic() + 15
+while not zray.get(mail.read.remote()) and time.monotonic() < give_up_at:
+    time.sleep(0.05)
+show(zray.get(mail.read.remote()))
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "after"), [("single", None), ("key", None), ("async key", None), ("key", 4)]
+)
+def test_the_exit_waits_for_a_receiver_that_is_slow_to_start(place, kind, after):
+    program = SLOW_START.format(kind=kind, start_s="5 * os.path.exists('slow')")
+    send = f"mail.add.options(after={after}).remote('sent')\nshow()"
+    (place.folder / "slow").touch()
+    run(place, program + send, "state", ends="normally")
+    (place.folder / "slow").unlink()
+    assert run(place, program + READS_MAIL, "state") == "['sent']"
 
 
 BACKLOGS = """
@@ -298,6 +362,13 @@ def test_a_delayed_call_survives_the_program_that_has_made_it(place, recovery, e
     assert run(place, DELAYED + SETS_TIMERS, recovery, ends=ends) == str([["at once"]] * 2)
     events = run(place, DELAYED + AWAITS_TIMERS, recovery, ends="normally")
     assert events == str([["at once", "first", "last"]] * 2)
+
+
+@pytest.mark.mandatory
+def test_the_stored_delayed_calls_still_run(place):
+    """The fixture is the directory that a killed DELAYED + SETS_TIMERS has left."""
+    place.unpack(Path(__file__).with_name("stored_delayed_calls.tar.xz"))
+    assert run(place, DELAYED + AWAITS_TIMERS, "state") == str([["at once", "first", "last"]] * 2)
 
 
 CARTS = """

@@ -151,6 +151,16 @@ def test_a_retried_task_sets_its_timer_once(cart, tmp_path, cancels):
     assert get(cart.read.remote()) == ["due", "last"][cancels:]
 
 
+def test_a_retry_is_told_that_its_first_attempt_has_made_the_call(cart, tmp_path):
+    def send():
+        zray.get(cart.add.options(after=0.1).remote("due"))
+        os._exit(1)
+
+    with pytest.raises(errors.CallRecoveryError, match="an earlier attempt of its task has made"):
+        get(zray.remote(send).remote())
+    assert get(cart.read.remote()) == ["due"]
+
+
 def test_the_deletion_of_a_key_ends_its_kept_timers(tmp_path):
     carts = zray.KeyedActors(Cart, name=uuid.uuid4().hex, shards=1, durable=str(tmp_path))
     timer = carts["ann"].add.options(after=0.5).remote("due")

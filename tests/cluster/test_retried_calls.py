@@ -4,6 +4,7 @@ import io
 import os
 import random
 import signal
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import redirect_stderr
@@ -54,6 +55,10 @@ class Ledger:
 
     def pass_on_too(self, item, other):
         self.pass_on(item, other)
+
+    def block(self, gate):
+        wait_until(gate.exists, 100)
+        return "finished"
 
     def push(self, gradient):
         self.rows.append(len(gradient))
@@ -326,6 +331,39 @@ def test_an_unread_refusal_fails_a_task_whose_leased_worker_has_died(node, tmp_p
 
     with pytest.raises(errors.CallRecoveryError):
         zray.get(task.remote(tmp_path, work, "a", "b"), timeout=90)
+
+
+@pytest.mark.parametrize("earlier", ["no call", "another method", "the same method"])
+@pytest.mark.parametrize("kind", ["replay", "state", "async", "key"])
+def test_a_retry_does_not_wait_for_calls_that_cannot_be_refused(node, tmp_path, kind, earlier):
+    ledger = create(kind)
+
+    def work(is_retry):
+        if earlier != "no call":
+            is_same = earlier == "the same method"
+            zray.get(ledger.block.remote(tmp_path) if is_same else ledger.book.remote("a"))
+        return is_retry and [ledger.block.remote(tmp_path / "gate"), ledger.echo.remote("b")]
+
+    refs = zray.get(attempts.remote(tmp_path, work, False, True), timeout=60)
+    (tmp_path / "gate").touch()
+    assert zray.get(refs) == ["finished", "b"]
+
+
+@pytest.mark.parametrize("kind", ["state", "key"])
+def test_a_retry_waits_for_a_refusal_behind_its_repeats_and_a_slow_call(node, tmp_path, kind):
+    ledger = create(kind)
+
+    def work(items):
+        refs = []
+        for each in items:
+            if each == "!":
+                ledger.__ray_call__.remote(lambda _self: time.sleep(1))
+            else:
+                refs.append(ledger.book.remote(each))
+        return "!" in items or zray.get(refs)
+
+    with pytest.raises(errors.CallRecoveryError, match="other arguments"):
+        retried(tmp_path, work, "ab", "a!c")
 
 
 def test_a_retry_does_not_wait_for_the_actor_that_waits_for_it(node, tmp_path):

@@ -4,6 +4,7 @@ New code can resume from that checkpoint.
 """
 
 import logging
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -11,20 +12,33 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from zray import errors
-from zray.protocol.limits import HANDOVER_WAIT_S
-from zray.protocol.method_names import LAST_CHECKPOINT, key_of
+from zray.protocol import messages
+from zray.protocol.limits import HANDOVER_WAIT_S, QUERY_ROWS_MAX
+from zray.protocol.method_names import (
+    END_KEY_TIMER,
+    END_TIMER,
+    KEEP_TIMER,
+    LAST_CHECKPOINT,
+    TIMER_ID,
+    key_of,
+    name_of,
+    options_of,
+)
 from zray.refs import ObjectRef
-from zray.session.routes import UNBOUND, ActorRoute
+from zray.session.routes import ALIVE, DEAD, UNBOUND, ActorRoute
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
 
 _log = logging.getLogger("zray")
 _IDLE_EXIT_S = 120.0
-"""The longest wait for the last checkpoint of an actor that has answered all calls."""
+"""The longest wait for the start of an actor, and for its checkpoint after it has answered all
+calls."""
 _BUSY_EXIT_S = 2.0
-"""The longest wait for a reply of an actor at which no call is queued."""
+"""The longest wait for the reply to a call that may be endless, and for any reply after Ctrl-C."""
 _POLL_S = 0.02
+_QUERY_S = 0.5
+"""The time between two queries for the actors that have yet to start."""
 _ROUNDS = 3
 """The further checkpoints that follow the hooks of other actors."""
 
@@ -36,7 +50,8 @@ class _Exit:
         self.route = route
         self.calls = route.pending.keys() - route.watch_calls
         """The unanswered calls from before the exit."""
-        self.progress_at = time.monotonic()
+        self.name = route.durable.name if route.durable else route.class_name
+        self.started_at = self.progress_at = time.monotonic()
         self.checkpoint: ObjectRef[Any] | None = None
         """The result of the latest request for a checkpoint."""
         self.was_overtaken = False
@@ -46,18 +61,40 @@ class _Exit:
     def has_checkpoint(self) -> bool:
         return self.checkpoint is not None and self.checkpoint.key not in self.route.pending
 
-    def is_working(self, now: float) -> bool:
+    def count_unanswered(self) -> int:
+        """Count the program's own unanswered calls. A delayed call counts until it is stored."""
+        calls = map(self.route.pending.get, self.calls)
+        return sum(
+            name_of(each.method) not in (END_TIMER, END_KEY_TIMER)
+            and TIMER_ID not in options_of(each.method)
+            for each in calls
+            if each is not None
+        )
+
+    def is_working(self, now: float, starting: set[str], *, is_interrupted: bool) -> bool:
         """Return whether more replies are worth a wait. This needs the session's lock."""
         if len(calls := self.calls & self.route.pending.keys()) < len(self.calls):
             self.calls, self.progress_at = calls, now
-        self.was_overtaken |= bool(calls) and self.has_checkpoint
-        stalled_s = now - self.progress_at
-        if not calls or stalled_s < _BUSY_EXIT_S:
-            return bool(calls)
-        # A shard writes its checkpoint while keys wait, and the call of each such key has begun.
-        keys = {key_of(self.route.pending[each].method) for each in calls}
-        has_queue = len(calls) > (len(keys) if self.has_checkpoint else 1)
-        return has_queue and stalled_s < HANDOVER_WAIT_S
+        if calls and self.has_checkpoint and not self.was_overtaken:
+            self.was_overtaken, self.progress_at = True, now
+        stalled_s, waited_s = now - self.progress_at, now - self.started_at
+        if not calls:
+            return False
+        if is_interrupted:
+            return stalled_s < _BUSY_EXIT_S and waited_s < HANDOVER_WAIT_S
+        if self.route.actor.hex() in starting and waited_s < _IDLE_EXIT_S:
+            self.progress_at = now
+        return stalled_s < _BUSY_EXIT_S or (
+            stalled_s < HANDOVER_WAIT_S and not self._may_be_endless()
+        )
+
+    def _may_be_endless(self) -> bool:
+        """Return whether each unanswered call seems to run a method of the user's."""
+        methods = [self.route.pending[each].method for each in self.calls]
+        keys = {*map(key_of, methods)}
+        # A shard writes its checkpoint while keys wait, but not while one of them starts.
+        have_begun = len(methods) == len(keys) and (self.has_checkpoint or keys == {None})
+        return have_begun and KEEP_TIMER not in map(name_of, methods)
 
 
 class LastCheckpoints:
@@ -103,13 +140,40 @@ class LastCheckpoints:
         exit_.checkpoint = ObjectRef(self._client, number)
 
     def _await_calls(self, busy: list[_Exit]) -> None:
+        last_error = getattr(sys, "last_exc", None) if self._client.job.is_exiting else None
+        is_interrupted = isinstance(sys.exception() or last_error, KeyboardInterrupt)
+        is_announced, starting, queried_at = False, set[str](), time.monotonic()
         while True:
+            if time.monotonic() > queried_at + _QUERY_S:
+                starting, queried_at = self._starting_actors(), time.monotonic()
             with self._client.lock:
                 now = time.monotonic()
-                busy = [each for each in busy if each.is_working(now)]
+                busy = [
+                    each
+                    for each in busy
+                    if each.is_working(now, starting, is_interrupted=is_interrupted)
+                ]
             if not busy:
                 return
+            if not is_announced and now - busy[0].started_at > _BUSY_EXIT_S:
+                is_announced = True
+                _log.warning(
+                    "zray: the exit waits for %d calls of actor %r%s. Ctrl-C ends the wait, and"
+                    " those calls may then not run",
+                    sum(each.count_unanswered() for each in busy),
+                    busy[0].name,
+                    f" and {len(busy) - 1} more" if busy[1:] else "",
+                )
             self._client.receiver.wait_until(lambda: False, _POLL_S)
+
+    def _starting_actors(self) -> set[str]:
+        """Ask for the actors that have yet to start. A route is ALIVE once it has a worker."""
+        filters = [["state", "!=", ALIVE], ["state", "!=", DEAD]]
+        query = {"of": "actors", "filters": filters, "limit": QUERY_ROWS_MAX, "detail": False}
+        with suppress(errors.ZrayError):
+            reply = self._client.rpc.request(messages.Inspect("state", query))
+            return {row["actor_id"] for row in reply["rows"]}
+        return set()
 
     def _await_checkpoint(self, exit_: _Exit) -> bool:
         """Wait for one checkpoint, and return whether a __zray_stop__ has preceded it."""
@@ -121,12 +185,13 @@ class LastCheckpoints:
             pass  # An actor whose last handle was dropped has written one as it ended.
         except errors.ZrayError as error:
             reason = "it is busy" if isinstance(error, errors.GetTimeoutError) else error
-            _log.warning(
+            text = (
                 "zray: durable actor %r ends without a last checkpoint (%s), and %d calls of"
                 " this program may not have run. No answered call is lost, and the next run"
-                " replays the calls with the stored code",
-                route.durable.name if route.durable else route.class_name,
-                reason,
-                route.work_count - (ref.key in route.pending),
+                " replays the calls with the stored code"
+                if route.durable
+                else "zray: actor %r ends before its __zray_stop__ has returned (%s), and %d calls"
+                " of this program may not have run"
             )
+            _log.warning(text, exit_.name, reason, exit_.count_unanswered())
         return False

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from zray import errors
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments
 from zray.client.call_timers import Timer
 from zray.protocol import outcome
@@ -27,6 +28,7 @@ from zray.protocol.method_names import (
     with_options,
 )
 from zray.refs import ObjectRef
+from zray.serialization.exceptions import report_or_error_of
 from zray.session.routes import from_timer
 
 if TYPE_CHECKING:
@@ -145,10 +147,24 @@ class PreparedCall(Timer):
             stored, self._stored = self._stored, None
             assert stored is not None
             if (result := runtime.results[stored.key])[0] == outcome.ERROR:
-                if self.result is None:
-                    timers.finish(self, result)
+                self._on_store_failed(stored, result)
             elif self.number not in timers.timers and self.result is None:
                 self._end_copy()  # The first request may have overtaken the copy.
+
+    def _on_store_failed(self, stored: ObjectRef[bytes], error: bytes) -> None:
+        """End the timer with the error of keep(), and let only one reference report that."""
+        runtime, timers = self._runtime, self._runtime.call_timers
+        # A retry looks for its unread refusals among its calls (actors/unchecked_calls.py).
+        is_refused = isinstance(report_or_error_of(error[1:]), errors.CallRecoveryError)
+        if not is_refused:
+            with runtime.lock:
+                runtime.session.references.unhandled_errors.dismiss(stored.key)
+        if self.result is not None:
+            return
+        if is_refused or error == self.route.cause:
+            timers.finish(self, error)
+        else:
+            timers.on_sent(self, stored)
 
     def _on_result(self, result: ObjectRef[Any]) -> None:
         if self._runtime.results[result.key][0] == outcome.ERROR:

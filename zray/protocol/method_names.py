@@ -48,6 +48,8 @@ REPEATABLE, REPEATABLE_SINCE = "repeatable", 8
 REPEATABLE_METHODS = "__zray_repeatable__"
 """The entry of a handle's methods whose `parameters` name the methods with deduplicate=False. A
 MethodSpec cannot take another field, because release 0.6 decodes it by its length."""
+EARLIER_CALLS, EARLIER_CALLS_SINCE = "__zray_earlier_calls__", 8
+"""The query with which a retried task counts the calls of its earlier attempts, and its version."""
 KEEP_TIMER, DELAYED_CALLS_SINCE = "__zray_keep_timer__", 8
 """The system method that stores a caller's timer in a durable actor, and its cluster version."""
 KEPT_TIMER = "kept timer"

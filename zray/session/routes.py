@@ -15,6 +15,7 @@ from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 from zray.protocol.method_names import (
     DELETE_KEY,
+    EARLIER_CALLS,
     END_KEY_TIMER,
     END_TIMER,
     KEEP_TIMER,
@@ -46,7 +47,10 @@ PERSISTENT = -2
 """A call with this number of retries, or a lower one, waits for an actor until its address has
 ended. The distance below counts the retries after a listed exception. Checkpoints store both."""
 _ENDLESS = 1 << 40
-_UNLIMITED = (STORE_SUBSCRIPTIONS, KILL_KEY, DELETE_KEY, KEEP_TIMER, END_TIMER, END_KEY_TIMER)
+_UNLIMITED = (
+    *(STORE_SUBSCRIPTIONS, KILL_KEY, DELETE_KEY, EARLIER_CALLS),
+    *(KEEP_TIMER, END_TIMER, END_KEY_TIMER),
+)
 """The system methods to which max_pending_calls does not apply."""
 is_from_timer: ContextVar[bool] = ContextVar("zray_is_from_timer", default=False)
 """Set while a timer submits its call, which neither waits for blocked calls nor blocks others."""
