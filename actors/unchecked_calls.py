@@ -121,11 +121,13 @@ class UncheckedCalls:
 
     def _await_decision(self, call: _Call) -> bool:
         """Wait while the actor answers any calls. Return False if it may wait for this task."""
-        route = call.receiver.route
-        while True:
+        route, wait_until = call.receiver.route, self._runtime.receiver.wait_until
+        before, stalled_s = len(route.pending), 0.0
+        # The waits are short, because a new route may not know its process yet.
+        while not wait_until(lambda: self._is_decided(call), _SUBMITTER_STALL_S):
+            is_stalled = len(route.pending) >= before and route.state != RESTARTING
             before = len(route.pending)
-            limit_s = _SUBMITTER_STALL_S if route.process in self._submitters else _STALL_S
-            if self._runtime.receiver.wait_until(lambda: self._is_decided(call), limit_s):
-                return True
-            if len(route.pending) >= before and route.state != RESTARTING:
+            stalled_s = stalled_s + _SUBMITTER_STALL_S if is_stalled else 0.0
+            if is_stalled and (stalled_s >= _STALL_S or route.process in self._submitters):
                 return False
+        return True

@@ -220,8 +220,8 @@ class Deduplicator:
         if key.finished:
             self._forget(key.finished)
         if not key.position and call.target.name == EARLIER_CALLS:  # See unchecked_calls.py.
-            is_known = key.parent not in table.marks
-            counts = table.matcher(key).count_earlier(call.target.key) if is_known else None
+            is_complete = key.parent not in table.marks
+            counts = table.matcher(key).count_earlier(call.target.key) if is_complete else None
             return [(call.client, call.number, pickle.dumps(counts, 5), True)]
         if table.is_first(key):
             if has_refs:
