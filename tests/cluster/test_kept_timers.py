@@ -137,8 +137,10 @@ def test_a_call_that_has_expired_or_was_cancelled_in_the_mailbox_never_runs(cart
 
 @pytest.mark.parametrize("cancels", [False, True])
 def test_a_retried_task_sets_its_timer_once(cart, tmp_path, cancels):
+    delay_s = 8 if cancels else 3  # The retry may have to start a worker before it can cancel.
+
     def send():
-        timer = cart.add.options(after=3).remote("due")
+        timer = cart.add.options(after=delay_s).remote("due")
         zray.get(cart.read.remote())
         if not (tmp_path / "died").exists():
             (tmp_path / "died").touch()
@@ -147,7 +149,7 @@ def test_a_retried_task_sets_its_timer_once(cart, tmp_path, cancels):
             zray.cancel(timer)
 
     get(zray.remote(send).remote())
-    get(cart.add.options(after=4.5).remote("last"))
+    get(cart.add.options(after=delay_s + 1.5).remote("last"))
     assert get(cart.read.remote()) == ["due", "last"][cancels:]
 
 
