@@ -87,7 +87,9 @@ class UncheckedCalls:
         with runtime.lock:
             runtime.session.references.add(number)
             ref: ObjectRef[Any] = ObjectRef(runtime, number)
-        self._calls.append(_Call(self._receivers[route, key], method, ref))
+        # A thread that outlives its task may have made its query for another attempt.
+        receiver = self._receivers.get((route, key)) or _Receiver(route)
+        self._calls.append(_Call(receiver, method, ref))
 
     def _settle(self, call: _Call) -> bool:
         """Count a call if it has succeeded. Return whether it has a reply that is no refusal."""

@@ -185,8 +185,6 @@ class IdempotentCalls:
             return 0
         sent = self._encoded(route, args, kwargs)
         placed = idempotency_key = self._next_idempotency_key(parent, route, lane)
-        # A stream may be endless, and nobody starts one unread.
-        unchecked = None if journaled is not None or returns == STREAMING else self._unchecked()
         try:
             if journaled is not None:
                 values = _values_of(args, kwargs)
@@ -195,7 +193,7 @@ class IdempotentCalls:
                 retries = persistent(retries) if route.address else retries
             else:
                 placed.tag = self._tag_of(route, method, returns, args, kwargs, sent[0])
-                if unchecked is not None:
+                if (unchecked := self._unchecked(returns)) is not None:
                     unchecked.count_earlier(route, key_of(method), placed)
             field = with_idempotency_key(method, placed)
             number = call(route, field, returns, *sent, retries, *rest)
@@ -203,10 +201,7 @@ class IdempotentCalls:
             with self._lock:
                 self.idempotency_keys.roll_back(route.identity, idempotency_key)
             raise
-        self._on_sent(route, method, parent, lane_at(idempotency_key.position), number)
-        if unchecked is not None:
-            with self._lock:
-                unchecked.add(route, *callee_of(method), number)
+        self._on_sent(route, method, returns, parent, lane_at(idempotency_key.position), number)
         return number
 
     def _encoded(
@@ -275,19 +270,30 @@ class IdempotentCalls:
         return TAG.pack(self._attempt, fingerprint, has_refs)
 
     def _on_sent(
-        self, route: ActorRoute, method: MethodField, parent: ParentId, lane: int, number: int
+        self,
+        route: ActorRoute,
+        method: MethodField,
+        returns: int,
+        parent: ParentId,
+        lane: int,
+        number: int,
     ) -> None:
         journaled = self._context.journaled
         self.idempotency_keys.record_number(route.identity, number, lane)
         if journaled is not None:  # Only the calls of one lane are answered in order.
             journaled.on_sent(route.identity + lane.to_bytes(POSITION_BYTES, "big"), number)
-        elif not lane and self._unchecked() is None:
+        elif (unchecked := self._unchecked(returns)) is not None:
+            with self._lock:
+                unchecked.add(route, *callee_of(method), number)
+        elif not lane:
             self._cache_prefix(route, method, parent)
 
-    def _unchecked(self) -> UncheckedCalls | None:
+    def _unchecked(self, returns: int) -> UncheckedCalls | None:
         """Return the calls that the running task checks at its end, or None if it is no retry."""
         attempt, execution = running_attempt(self._context.queue.running), current_task.current()
         if attempt is None or execution is None or not attempt.is_retry:
+            return None
+        if returns == STREAMING:  # A stream may be endless, and nobody starts one unread.
             return None
         with self._lock:
             calls = execution.unchecked_calls or UncheckedCalls(self._runtime, attempt)

@@ -109,8 +109,10 @@ counter = create(sys.argv[1])
 for after in (0, 60):
     unread = counter.add.options(after=after).remote(fail.remote(f"unread {after}"))
     zray.wait([unread], timeout=20)
+    failed = counter.add.options(after=after).remote(fail.remote("was read"))
+    zray.get(counter.add.options(after=1.5).remote())  # Dropped errors are logged meanwhile.
     try:
-        zray.get(counter.add.options(after=after).remote(fail.remote("was read")), timeout=20)
+        zray.get(failed, timeout=20)
     except KeyError:
         print("raised")
 """
