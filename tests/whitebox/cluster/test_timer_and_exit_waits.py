@@ -107,14 +107,13 @@ def fail(text):
 
 counter = create(sys.argv[1])
 for after in (0, 60):
-    unread = counter.add.options(after=after).remote(fail.remote(f"unread {after}"))
-    zray.wait([unread], timeout=20)
     failed = counter.add.options(after=after).remote(fail.remote("was read"))
     zray.get(counter.add.options(after=1.5).remote())  # Dropped errors are logged meanwhile.
     try:
         zray.get(failed, timeout=20)
     except KeyError:
         print("raised")
+zray.wait([counter.add.options(after=60).remote(fail.remote("was dropped"))], timeout=20)
 """
 
 
@@ -123,7 +122,7 @@ def test_the_failed_argument_of_a_delayed_call_is_reported_only_if_unread(place,
     out, err = run(place, FAILED_ARGUMENT, kind)
     assert out.split() == ["raised"] * 2
     assert "was read" not in err
-    assert "unread 0" in err
+    assert "was dropped" in err
 
 
 PIPELINED = """
