@@ -39,6 +39,7 @@ from zray.protocol.method_names import (
     complete_prefix,
     group_of,
     idempotent_prefix,
+    key_of,
     name_of,
     options_of,
     public_name,
@@ -54,10 +55,11 @@ from .. import current_task
 from ..execution_context import ExecutionContext
 from ..fingerprints import is_inherited
 from ..origins import running_origins
-from ..task_ancestry import TaskAttempt, running_attempt
+from ..task_ancestry import running_attempt
 from ..unchecked_calls import UncheckedCalls
 from .ancestor_receipts import AncestorReceipts
 from .call_matching import NESTED_BITS
+from .dedup_table import callee_of
 from .idempotency_keys import IdempotencyKeys, lane_at, lane_of
 
 _READY = "__ray_ready__"
@@ -191,6 +193,8 @@ class IdempotentCalls:
                 retries = persistent(retries) if route.address else retries
             else:
                 placed.tag = self._tag_of(route, method, returns, args, kwargs, sent[0])
+                if (unchecked := self._unchecked(returns)) is not None:
+                    unchecked.count_earlier(route, key_of(method), placed)
             field = with_idempotency_key(method, placed)
             number = call(route, field, returns, *sent, retries, *rest)
         except BaseException:
@@ -278,18 +282,23 @@ class IdempotentCalls:
         self.idempotency_keys.record_number(route.identity, number, lane)
         if journaled is not None:  # Only the calls of one lane are answered in order.
             journaled.on_sent(route.identity + lane.to_bytes(POSITION_BYTES, "big"), number)
-        elif (attempt := running_attempt(self._context.queue.running)) and attempt.is_retry:
-            if returns != STREAMING:  # A stream may be endless, and nobody starts one unread.
-                self._check_later(attempt, route, number)
+        elif (unchecked := self._unchecked(returns)) is not None:
+            with self._lock:
+                unchecked.add(route, *callee_of(method), number)
         elif not lane:
             self._cache_prefix(route, method, parent)
 
-    def _check_later(self, attempt: TaskAttempt, route: ActorRoute, number: int) -> None:
-        if (execution := current_task.current()) is not None:
-            with self._lock:
-                if execution.unchecked_calls is None:
-                    execution.unchecked_calls = UncheckedCalls(self._runtime, attempt)
-                execution.unchecked_calls.add(route, number)
+    def _unchecked(self, returns: int) -> UncheckedCalls | None:
+        """Return the calls that the running task checks at its end, or None if it is no retry."""
+        attempt, execution = running_attempt(self._context.queue.running), current_task.current()
+        if attempt is None or execution is None or not attempt.is_retry:
+            return None
+        if returns == STREAMING:  # A stream may be endless, and nobody starts one unread.
+            return None
+        with self._lock:
+            calls = execution.unchecked_calls or UncheckedCalls(self._runtime, attempt)
+            execution.unchecked_calls = calls
+        return calls
 
     def _next_idempotency_key(
         self, parent: ParentId, route: ActorRoute, lane: int
