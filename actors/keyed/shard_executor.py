@@ -549,7 +549,12 @@ class ShardExecutor:
         self._await_stop(call, Stop(may_refuse=False), has_hooks)
 
     def _await_stop(self, call: ActorCall, stop: Stop, has_hooks: bool) -> None:
-        if self.stops.advance(stop, awaits_calls=True, skips_backlogs=True):
+        # The driver would take the call of a key that still starts for an endless one.
+        keys = (turn.key for turn in self.queue.turns)
+        has_starting_key = any(key.transient is None for key in keys)
+        if not has_starting_key and self.stops.advance(
+            stop, awaits_calls=True, skips_backlogs=True
+        ):
             self.has_stopped_keys = has_hooks
             self.run_unkeyed(call)
         else:

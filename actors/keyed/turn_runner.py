@@ -112,7 +112,7 @@ class TurnRunner:
             self._watchdog.lend()
             return
         commits = self._commits
-        if commits.is_dirty and not commits.may_wait_for(turn.target.method):
+        if commits.is_dirty and not commits.may_wait_for(turn.target.name):
             fibers.turn = None  # The checkpoint is no part of the turn.
             self._commit()
             self._context.runtime.sender.flush()
@@ -135,7 +135,7 @@ class TurnRunner:
         self._random.leave(turn.activation)
         if current_task.main is not turn.running:
             return
-        self._commits.record_run(turn.target.method, _now() - self.entered_at)
+        self._commits.record_run(turn.target.name, _now() - self.entered_at)
         if turn.is_deduplicated:
             self._deduplicator.hold_results(is_holding=False)
         if not turn.is_finished and turn.effects is not None:
