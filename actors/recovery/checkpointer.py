@@ -10,7 +10,8 @@ A call that cannot block (blocking_analysis.py) needs no snapshot.
 
 If a call of a single actor needs a checkpoint, and leaves a state that cannot be pickled, the actor
 *rolls back*: it restarts from its journal, and the next incarnation fails that call. If
-several calls share the checkpoint and none has a snapshot, they run again, each with its own.
+several calls share the checkpoint and none has a snapshot, they run again, each with its own. A
+"state" actor with checkpoint_every never rolls back, because its journal lacks answered calls.
 
 A checkpoint depends on earlier records: the deduplication table, code, archived objects and the
 ledger's rows. Writing this *preamble* each time would be wasteful for an actor that checkpoints on
@@ -99,6 +100,7 @@ class Checkpointer:
     def __init__(self, context: ExecutionContext, instance: Instance, parts: Components) -> None:
         self._runtime = runtime = context.runtime
         self._instance, self._outbound = instance, context.outbound
+        self._make_error = context.values.make_error
         self._commits = parts.commits
         self._log = parts.log
         self._replies = parts.replies
@@ -144,6 +146,7 @@ class Checkpointer:
         self._savable_calls = 0
         """The number of interrupted calls since the checkpoint whose state could be pickled."""
         self._has_rolled_back = False
+        self._may_roll_back = parts.log.is_replayed or (spec.checkpoint_every or 1) == 1
         self._takes_snapshots = not parts.log.is_replayed and SHARD_CODE not in spec.methods
         if self._takes_snapshots:
             parts.log.journal.before_append = self.watchdog.commit_if_lent
@@ -164,7 +167,7 @@ class Checkpointer:
         self.watchdog.reclaim()
         commits, replica = self._commits, self._output_commit
         if not commits.is_dirty or self._log.interrupted:
-            if commits.is_dirty and self._takes_snapshots:
+            if commits.is_dirty and self._takes_snapshots and self._may_roll_back:
                 self._check_interrupted()
             if has_output and replica is not None and replica.has_outputs:
                 replica.await_journal()  # The output must not overtake the calls that wait there.
@@ -257,6 +260,12 @@ class Checkpointer:
         if encoded is not None:
             self._write(encoded, started_at)
             return
+        if self._log.is_replayed and self._commits.is_dirty and self._commits.is_replayable:
+            self._commits.release_replies()  # The call's record is enough.
+            return
+        if not self._may_roll_back:
+            self._fail_calls()
+            return
         if self._log.is_replayed or (
             self._takes_snapshots and (self._log.unlogged or self._has_rolled_back)
         ):
@@ -273,6 +282,16 @@ class Checkpointer:
         self._log.interactions.reset()
         self._commits.release_replies()
 
+    def _fail_calls(self) -> None:
+        """Fail the calls that wait for the checkpoint, and keep the state with their changes."""
+        error = errors.SerializationError(
+            f"{self._instance.description} has run the call, but cannot write a checkpoint, because"
+            f" {self.failure}. Each call that needs a checkpoint fails until a call removes that"
+            " value. Create such an attribute in __zray_start__, and list it in __zray_transient__"
+        )
+        self._snapshot = None
+        self._commits.fail_replies(self._make_error(error, self._instance.class_name))
+
     def _roll_back(self) -> None:
         """End the incarnation without the calls whose state cannot be pickled."""
         if self._has_rolled_back:
@@ -281,10 +300,7 @@ class Checkpointer:
             self._commits.rewind(self._snapshot.position)
             self._write_snapshot()
         calls = [self._outgoing.attempts.call] if self._log.is_replayed else self._log.unlogged
-        suspects = calls[self._savable_calls :]
-        # With checkpoint_every, the call to blame may have its reply already.
-        if not suspects or (self._instance.spec.checkpoint_every or 1) > 1:
-            suspects = calls[-1:]
+        suspects = calls[self._savable_calls :] or calls[-1:]
         if not suspects:
             text = "goes on from its last checkpoint, because after a background task"
             print(f"{self._instance.description} {text} {self.failure}", file=sys.stderr)

@@ -121,6 +121,8 @@ class Commits:
         self.is_dirty = False
         self._has_effects = False
         """Whether the dirty calls need a checkpoint even if the state is the same."""
+        self.is_replayable = False
+        """While the actor is dirty: whether only the interval requires the checkpoint."""
         self.withheld: list[Reply] = []
         self.unconfirmed: list[Reply] = []
         self._outbox: list[HeldCall] = []
@@ -167,13 +169,15 @@ class Commits:
         self.completed = number = self.running
         self.unconfirmed += replies
         self._digests.append(digest)
-        if is_replayable and not self.is_dirty and number - self.checkpointed < self._interval:
+        self.is_replayable = is_replayable and not self.is_dirty
+        if self.is_replayable:
             cells = self._journal.cells
             cells[DIGESTS + number % DIGESTS_MAX] = digest
-            cells[DONE] = number
-            self.send(replies)
-        else:
-            self._withhold(replies)
+            if number - self.checkpointed < self._interval:
+                cells[DONE] = number
+                self.send(replies)
+                return
+        self._withhold(replies)
 
     def _withhold(self, replies: Sequence[Reply]) -> None:
         self.is_dirty = True
@@ -311,11 +315,16 @@ class Commits:
         self.withheld, self.is_dirty = [], False
 
     def release_replies(self) -> None:
-        """Send the withheld replies. Without a checkpoint, the journal must say why it has none."""
+        """Commit all finished calls, and send their withheld replies."""
         cells = self._journal.cells
         cells[DONE] = self.completed
         cells[RUNNING] = self.running
         self._release()
+
+    def fail_replies(self, error: bytes) -> None:
+        """Send an error in place of each withheld reply. The calls keep their effects."""
+        self.withheld = [(client, number, error, True) for client, number, *_ in self.withheld]
+        self.release_replies()
 
     def _release(self) -> None:
         self.is_dirty = self._has_effects = False

@@ -157,8 +157,47 @@ def test_the_call_after_a_background_task_with_such_a_change_fails(tmp_path):
     assert get(account.read.remote()) == [1, 3]
 
 
-def test_with_a_checkpoint_interval_the_call_that_needs_the_checkpoint_fails():
-    account = create(checkpoint_every=3)
+def repair(self):
+    self.extra = None
+    return self.rows
+
+
+@pytest.mark.parametrize("options", [{}, {"isolation": "shared"}])
+def test_with_a_checkpoint_interval_calls_fail_until_a_repair_and_none_is_undone(options):
+    account = create(checkpoint_every=3, **options)
     outcomes = [outcome_of(account.add.remote(row)) for row in (1, 2, 3, 4, -5, 6)]
     assert outcomes == [1, 2, 3, 4, -5, "failed"]
+    with pytest.raises(SerializationError, match=r"has run the call.*fault: self.extra"):
+        get(account.add.remote(7))
+    with pytest.raises(SerializationError):
+        get([*account.stream.remote()])
+    assert get(account.run.remote(repair)) == [1, 2, 3, 4, -5, 6, 7, -1]
+    zray.kill(account, no_restart=False)
+    assert get(account.read.remote()) == [1, 2, 3, 4, -5, 6, 7, -1]
+
+
+def test_with_a_checkpoint_interval_no_pipelined_call_is_undone():
+    account, rows = create(checkpoint_every=5), [-row if row == 42 else row for row in range(99)]
+    outcomes = [*map(outcome_of, [account.add.remote(row) for row in rows])]
+    assert outcomes[-50:] == ["failed"] * 50
+    assert get(account.run.remote(repair)) == rows
+
+
+def test_a_crash_during_the_failures_of_a_checkpoint_interval_restores_the_last_checkpoint():
+    account = create(checkpoint_every=3)
+    assert [outcome_of(account.add.remote(row)) for row in (1, 2, 3, 4, -5, 6)][-1] == "failed"
+    zray.kill(account, no_restart=False)
     assert get(account.read.remote()) == [1, 2, 3]
+
+
+def test_a_replay_actor_skips_the_checkpoints_of_its_interval_and_undoes_no_answered_call():
+    def submit(self):
+        self.rows.append(zray.get(zray.remote(num_cpus=0)(lambda: 0).remote()))
+
+    account = zray.remote(Account).options(recovery="replay", checkpoint_every=3).remote()
+    rows = [1, 2, 3, 4, -5, *range(6, 200)]
+    assert get([account.add.remote(row) for row in rows]) == rows
+    assert outcome_of(account.run.remote(submit)) == "failed"
+    assert get(account.add.remote(0)) == 0
+    zray.kill(account, no_restart=False)
+    assert get(account.read.remote()) == [*rows, 0]
