@@ -7,10 +7,12 @@ all attributes.
 """
 
 import sys
+from asyncio import AbstractEventLoop
 from collections.abc import Callable, Collection, Container
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
-from pickle import PickleBuffer
+from pickle import PickleBuffer, PicklingError
+from types import BuiltinMethodType, MethodType
 from typing import Any
 
 from zray.protocol import knobs
@@ -23,6 +25,7 @@ from zray.serialization.reducers import dump_by_value
 from zray.serialization.start_hook import attributes_of
 from zray.stored_collections import StoredCollection
 
+from ..methods.references import global_objects
 from .step_parts import is_reached, length_of, levels_of
 from .step_values import (
     BY_NAME,
@@ -40,7 +43,7 @@ _MEMBERS_MAX = knobs.tunes(100)
 _SMALL_PARTS = knobs.tunes(1000)
 _SMALL_BYTES = knobs.tunes(1 << 20)
 """The hash of a value with more parts, or with larger arrays, is too slow for a bounded watch, and
-for an input that may be no part of the state."""
+for a client."""
 
 
 class ChangeWatch:
@@ -68,7 +71,7 @@ class ChangeWatch:
         self._objects: list[Any] | None = None
         """The objects without == among the inputs and their parts, after the first deep read."""
         self._groups: list[list[Any]] = []
-        """Those of them that the state may have. Each group has one hash."""
+        """Those of them that the watch hashes. Each group has one hash."""
         self._reads_all = is_deep and not BY_NAME.isdisjoint(self._names)
         """Whether the step may reach attributes that its code does not name."""
         self._before = self._read()
@@ -80,8 +83,10 @@ class ChangeWatch:
             if before.get(name) != after.get(name):
                 if isinstance(name, str):
                     return name
-                if self._is_saved(self._groups[name]):  # Otherwise it is a local client.
+                if self._is_saved(self._groups[name]):
                     return "an object of the state"
+                if not all(map(self._is_client, self._groups[name])):
+                    return "an argument"
         return ""
 
     @cached_property
@@ -103,6 +108,18 @@ class ChangeWatch:
     def _is_saved(self, objects: list[Any]) -> bool:
         wanted = {id(each): each for each in objects}
         return is_reached(wanted, self._actor, [*self._attributes()[0].values()])
+
+    def _is_client(self, value: Any) -> bool:
+        """Return whether a step may change an input that has no == and that the state lacks."""
+        if is_client(type(value)) or id(value) in _receivers_of(self._call):
+            return True
+        return id(value) in self._lasting or not _PickleCheck(self._actor, (), []).passes(value)
+
+    @cached_property
+    def _lasting(self) -> set[int]:
+        """The ids of the global and the transient objects, and of their parts."""
+        transient = [x for name, x in attributes_of(self._actor).items() if name in self._transient]
+        return {*global_objects(type(self._actor), transient, _SMALL_PARTS)}
 
     # -- The deep watch --------------------------------------------------------------------------
 
@@ -141,9 +158,13 @@ class ChangeWatch:
         return len(hashes) > 1
 
     def _groups_of(self, objects: list[Any]) -> list[list[Any]]:
-        """Group the inputs without ==, and leave out the large ones that the state lacks."""
+        """Group the inputs without ==, and leave out the large clients."""
         groups = [[each] for each in objects] if len(objects) <= _MEMBERS_MAX else [objects]
-        return [each for each in groups if self._is_small(each) or self._is_saved(each)]
+        return [
+            each
+            for each in groups
+            if self._is_small(each) or not all(map(self._is_client, each)) or self._is_saved(each)
+        ]
 
     def _is_small(self, values: list[Any]) -> bool:
         count = nbytes = 0
@@ -260,6 +281,34 @@ class _ChangeHasher(ContentHasher):
 
     def _of_actor(self) -> None:
         self.has_met_actor = True
+
+
+class _PickleCheck(_ChangeHasher):
+    """Pickles only the parts without content, because a reducer may damage any other object."""
+
+    def passes(self, value: Any) -> bool:
+        try:
+            self.hash(value)
+        except PicklingError:
+            return False
+        return True
+
+    def content(self, value: Any) -> Any:
+        content = super().content(value)
+        is_empty = (content is None or content is False) and value is not self._actor
+        # zray's own event loop has a content, because it counts by its id.
+        if isinstance(value, AbstractEventLoop) or (is_empty and not _can_pickle(value)):
+            raise PicklingError
+        return content
+
+
+def _receivers_of(call: Any) -> set[int]:
+    """Return the ids of the objects whose methods a step gets, unless it gets the objects too."""
+    call = partial(call)  # This flattens a partial.
+    arguments = *call.args, *call.keywords.values()
+    methods = [each for each in arguments if type(each) in (MethodType, BuiltinMethodType)]
+    receivers = {id(getattr(each, "__self__", each)) for each in (call.func, *methods)}
+    return receivers.difference(map(id, arguments))
 
 
 def _can_pickle(value: Any) -> bool:

@@ -483,17 +483,30 @@ def test_a_repeat_loses_no_change_deep_in_the_state(change, world):
         get(create("async state").run.remote(body))
 
 
+@PLAIN
+@pytest.mark.parametrize("is_captured", [False, True])
+def test_a_repeat_loses_no_change_of_a_local_object(kind, is_captured, world):
+    def body(self):
+        order = Order()
+        zray.step(*[lambda: order.pay()] if is_captured else [Order.pay, order])
+        world.crash()
+        self.order = order
+
+    with pytest.raises(CallRecoveryError, match="had changed an argument"):
+        get(create(kind).run.remote(body))
+
+
 @ASYNC
 def test_a_local_client_and_a_sibling_task_may_change_during_a_step(kind, world):
     async def body(self):
-        async def ask(question):
-            client.pay()
+        async def ask(question, pay):
+            pay()
             await asyncio.sleep(0.01 * len(self.rows))
             return world.ask(question)
 
         async def sibling(question):
             self.rows.append(question)
-            self.rows.append(await zray.step(ask, question))
+            self.rows.append(await zray.step(ask, question, client.pay))
 
         client = Order()
         await asyncio.gather(sibling("a"), sibling("b"))

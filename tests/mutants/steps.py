@@ -214,6 +214,13 @@ STEPS = (
         "tests/actors/recovery/test_step_changes.py -k without_equality",
     ),
     Fault(
+        "identity: a step may change a local object without ==",
+        "actors/recovery/step_changes.py",
+        "if not all(map(self._is_client, self._groups[name])):",
+        "if False:",
+        "tests/actors/recovery/test_step_changes.py -k only_a_client",
+    ),
+    Fault(
         "identity: a subclass of str is a value",
         "actors/recovery/value_types.py",
         "_has_eq(kind) and not _has_attributes(kind)",

@@ -115,12 +115,39 @@ def test_a_change_of_an_argument_is_seen(name):
 
 @pytest.mark.parametrize("name", OBJECT_CHANGES)
 @pytest.mark.parametrize("count", [1, 2000])
-def test_an_input_without_equality_counts_only_if_the_state_has_it(name, count):
+def test_a_change_of_an_input_without_equality_is_seen(name, count):
     make, change = OBJECT_CHANGES[name]
     values = [make() for _ in range(count)]
     for call in (partial(change, values[-1]), partial(lambda each: change(each[-1]), values)):
-        assert not change_after(Actor(), call)
+        assert change_after(Actor(), call) == "an argument"
         assert change_after(Actor(held=StoredDict(a=values)), call) == "an object of the state"
+
+
+class Mailbox:
+    def __init__(self, connection=None):
+        self.sent, self.connection = 0, connection
+
+    def send(self):
+        self.sent += 1
+
+
+SHARED = [Mailbox()]
+
+
+@pytest.mark.parametrize("size", [1, step_changes._SMALL_BYTES])
+def test_a_step_may_change_only_a_client(size):
+    local, own = Mailbox(np.zeros(size)), Mailbox(np.zeros(size))
+    actor, send = Actor(pool=[own]), Mailbox.send
+    assert not change_after(actor, partial(id, local))
+    assert change_after(actor, partial(send, local)) == "an argument"
+    assert change_after(actor, lambda: local.send()) == "an argument"
+    assert not change_after(actor, partial(local.send))
+    assert not change_after(actor, partial(lambda method: method(), local.send))
+    assert not change_after(actor, partial(send, own), {"pool"})
+    assert not change_after(actor, partial(send, SHARED[0]))
+    with httpx.Client() as session:
+        for connection in (threading.Lock(), session):
+            assert not change_after(actor, partial(send, Mailbox([np.zeros(size), connection])))
 
 
 def test_a_new_order_of_objects_without_equality_is_seen():
@@ -172,6 +199,9 @@ def test_the_models_of_libraries_are_watched():
     assert change_after(actor, lambda: actor.net(torch.ones(2)).backward()) == "self.net"
     assert change_after(actor, partial(actor.model.fit, [[0], [1]], [0, 1]))
     assert not change_after(actor, lambda: actor.model.predict([[2]]))
+    local = torch.nn.Linear(1000, 1000)
+    assert not change_after(Actor(), lambda: local(torch.ones(1000)))
+    assert change_after(Actor(), lambda: local.weight.data.add_(1)) == "an argument"
 
 
 def test_an_object_keeps_the_lock_that_its_reducer_removes():
