@@ -7,12 +7,13 @@ also leaves out the globals that those functions use, which have digests of thei
 
 import sys
 from collections.abc import Callable
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from importlib import import_module
-from types import CellType, FunctionType
+from types import CellType, CodeType, FunctionType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from zray.protocol import knobs
 from zray.serialization.content_hash import ContentHasher
 from zray.serialization.lazy_imports import resolve_globals
 from zray.serialization.snapshots import is_by_reference
@@ -89,7 +90,12 @@ class _Hasher(ContentHasher):
         self.uses += [(namespace, each) for each in used if each in namespace]
         cells = [each.cell_contents for each in function.__closure__ or () if each != CellType()]
         defaults = function.__defaults__, function.__kwdefaults__
-        return name, function.__code__, defaults, cells, vars(function)
+        return name, _hash_of_code(function.__code__), defaults, cells, vars(function)
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def _hash_of_code(code: CodeType) -> int:
+    return ContentHasher(id, is_strict=True).hash(code)
 
 
 def _identify_handle(found: list[Any], handle: Any) -> int:

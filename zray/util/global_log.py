@@ -33,6 +33,7 @@ from zray.serialization import class_state, closures, contained_refs
 from zray.serialization.blob import PLAIN
 from zray.serialization.containers import IMMUTABLE
 from zray.serialization.inspect import pickling_error
+from zray.serialization.module_sources import is_users_class
 from zray.serialization.pickler import Output
 from zray.serialization.reducers import by_value_pickler, dump_by_value, install_library_reducers
 from zray.serialization.snapshots import NotCacheableError, is_by_reference, is_immutable
@@ -107,6 +108,15 @@ class _Namespace(NamedTuple):
         return _namespace, tuple(self)
 
 
+class _Global(NamedTuple):
+    """Is unpickled as the worker's copy of a global."""
+
+    name: _Name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _global, tuple(self.name)
+
+
 class _Pickler(_ByValuePickler):  # type: ignore[misc]
     """Pickles by-value functions so that they run in the worker's globals, and lists those."""
 
@@ -162,6 +172,8 @@ class _CallPickler(_Pickler):
     def __init__(self, file: Any, logged: set[int], **options: Any) -> None:
         super().__init__(file, protocol=5, **options)
         self._logged = logged
+        self._records: set[type] = set()
+        """The user's classes whose instances have needed no reducer."""
         self.attributes: list[tuple[dict[str, Any], dict[str, Any]]] = []
         """The __dict__ of each instance with a __getstate__, and a copy from before that call."""
 
@@ -170,6 +182,8 @@ class _CallPickler(_Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
+        if kind in self._records and id(value) not in self.sentinels:
+            return value.__reduce_ex__(5)  # The search for a reducer costs more than the pickle.
         if kind is MethodType and _is_found_by_name(value):
             return value.__reduce__()  # cloudpickle would send a copy of the method's function.
         if kind is FunctionType or kind is _CACHED_FUNCTION or issubclass(kind, type):
@@ -181,6 +195,8 @@ class _CallPickler(_Pickler):
                     return self._reduce_with_template(value)
         elif type(kind.__getstate__) is FunctionType and kind.__dictoffset__:
             self.attributes.append((vars(value), {**vars(value)}))
+        elif _is_record(kind) and kind not in self.dispatch_table:
+            self._records.add(kind)
         return super().reducer_override(value)
 
     def _reduce_with_template(self, function: FunctionType) -> tuple[Any, ...]:
@@ -208,6 +224,17 @@ class _CallPickler(_Pickler):
         if is_class and (is_lasting or id(value) in self._logged):
             return _Name(_CLASSES, f"{qualname} at {id(value):#x}")
         return None
+
+
+def _is_record(kind: Any) -> bool:
+    """Return whether a class is the user's own, and extends no enum, tensor or container."""
+    return kind.__new__ is object.__new__ and is_users_class(kind)
+
+
+def _is_top_level(function: Any) -> bool:
+    """Return whether a value is a by-value function that is a global under its own name."""
+    is_by_value = type(function) is FunctionType and not is_by_reference(function)
+    return is_by_value and function.__globals__.get(function.__qualname__) is function
 
 
 def _is_found_by_name(method: MethodType) -> bool:
@@ -291,10 +318,13 @@ class SentGlobals:
         self.classes: set[int] = set()
         """The id() of each class in the log."""
 
-    def send(self, call: _CallPickler, checked: set[_Name]) -> None:
+    def send(
+        self, used: dict[_Name, Any], namespaces: dict[int, dict[str, Any]], checked: set[_Name]
+    ) -> None:
         """Append the globals of a call that the log lacks, and check those that it has.
 
         Args:
+            namespaces: the dicts that have those globals, by their id().
             checked: the globals to skip. The method adds those that pass the check.
 
         Raises:
@@ -302,8 +332,8 @@ class SentGlobals:
             SerializationError: a new global cannot be pickled.
         """
         with self._lock:
-            self._pickler.namespaces |= call.namespaces  # This keeps their ids in use.
-            pending, passed, fresh = call.used, set[_Name](), set[_Name]()
+            self._pickler.namespaces |= namespaces  # This keeps their ids in use.
+            pending, passed, fresh = used, set[_Name](), set[_Name]()
             while pending := {
                 k: v for k, v in pending.items() if not (k in checked or k in passed)
             }:
@@ -405,10 +435,33 @@ class Submission:
     def __init__(self, sent: SentGlobals, function: Any) -> None:
         self._sent = sent
         self._checked: set[_Name] = set()
-        self._shared: PackedCall | None = None
+        self._shared: dict[int, PackedCall] = {}
+        """The results of pack_shared(), by the id() of the function."""
         self.has_code = False
         """Whether the calls have by-value code. Other calls need no pack()."""
-        self.add([function])
+        if sent.is_enabled and _is_top_level(function):
+            self._add_by_name(function)
+        else:
+            self.add([function])
+
+    def _add_by_name(self, function: FunctionType) -> None:
+        """Send and pack a top-level function without a _CallPickler, which is slow to run twice."""
+        namespace, self.has_code = function.__globals__, True
+        name = _Name(id(namespace), function.__qualname__)
+        with self._deferred_errors():
+            self._sent.send({name: function}, {id(namespace): namespace}, self._checked)
+            call = self._shared[id(function)] = PackedCall(pickle.dumps(_Global(name)), [], [])
+            self._sent.stamp(call)
+
+    @contextlib.contextmanager
+    def _deferred_errors(self) -> Generator[None]:
+        """Leave each error but UserError to pack(), which then fails only its own call."""
+        try:
+            yield
+        except errors.ZrayError as error:
+            if type(error) is errors.UserError:
+                raise
+            self.has_code = True
 
     def add(self, values: Iterable[Any]) -> None:
         """Send the globals that some arguments use. Raises UserError if one has changed."""
@@ -416,7 +469,7 @@ class Submission:
         if not (values and self._sent.is_enabled):
             return
         scanner = _CallPickler(**_DISCARD, logged=self._sent.classes)
-        try:
+        with self._deferred_errors():
             try:
                 with _typed_errors(values, {}, "a call"):
                     _dump(scanner, values)
@@ -424,11 +477,7 @@ class Submission:
                 for attributes, before in scanner.attributes:
                     attributes.update(before)  # A __getstate__ may delete a lock from its instance.
             self.has_code |= bool(scanner.used or scanner.namespaces or scanner.classes)
-            self._sent.send(scanner, self._checked)
-        except errors.ZrayError as error:
-            if type(error) is errors.UserError:
-                raise
-            self.has_code = True  # pack() raises the error again, and so fails only its own call.
+            self._sent.send(scanner.used, scanner.namespaces, self._checked)
 
     def pack(self, function: Callable[..., Any], parts: dict[str, Any]) -> PackedCall:
         """Pickle a function that has its arguments bound. Raises as SentGlobals.send() does.
@@ -440,16 +489,16 @@ class Submission:
         pickler = _CallPickler(output, self._sent.classes, buffer_callback=output.take_buffer)
         with _typed_errors(function, parts, "a call"):
             refs = _dump(pickler, function)
-        self._sent.send(pickler, self._checked)
+        self._sent.send(pickler.used, pickler.namespaces, self._checked)
         call = PackedCall(*_take(output), refs)
         self._sent.stamp(call)
         return call
 
     def pack_shared(self, function: Callable[..., Any]) -> PackedCall:
         """Pickle the submission's function once for all calls whose arguments are atoms."""
-        if self._shared is None:
-            self._shared = self.pack(function, {"function": function})
-        return self._shared
+        if id(function) not in self._shared:
+            self._shared[id(function)] = self.pack(function, {"function": function})
+        return self._shared[id(function)]
 
 
 # -- The worker ----------------------------------------------------------------------------------
