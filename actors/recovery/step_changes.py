@@ -111,7 +111,8 @@ class ChangeWatch:
 
     def _is_client(self, value: Any) -> bool:
         """Return whether a step may change an input that has no == and that the state lacks."""
-        if is_client(type(value)) or id(value) in _receivers_of(self._call):
+        kind: Any = type(value)
+        if is_client(kind) or id(value) in _receivers_of(self._call):
             return True
         return id(value) in self._lasting or not _PickleCheck(self._actor, (), []).passes(value)
 

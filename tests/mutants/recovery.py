@@ -51,8 +51,8 @@ RECOVERY = (
     Fault(
         "commits: a call overtakes the withheld replies of earlier calls",
         "actors/recovery/commits.py",
-        "if is_replayable and not self.is_dirty and",
-        "if is_replayable and",
+        "= is_replayable and not self.is_dirty",
+        "= is_replayable",
         "tests/actors/recovery/test_commits.py",
     ),
     Fault(
