@@ -556,6 +556,39 @@ def test_a_read_in_the_driver_is_no_change(place):
     assert place.drive(START + REFUSED + READS, "Executor", env=LOCAL) == ""
 
 
+REMEDIES = """
+import string, pandas
+
+FRAME = pandas.DataFrame({"g": [*"aab"], "x": [1, 2, 3]})
+GROUPS = FRAME.groupby("g")
+
+def of_groups(key):
+    return GROUPS.x.sum()[key]
+
+def of_frame(key):
+    return FRAME.groupby("g").x.sum()["a"]
+
+def configure(rate):
+    string.RATE = rate
+
+def rate(_item):
+    return getattr(string, "RATE", None)
+
+zray.init(num_cpus=1)
+configure(2)
+with OURS(1) as pool:
+    pool.map(of_groups, "a"), pool.map(of_frame, "a"), of_groups("a"), of_frame("a")
+    print(refused(pool, of_groups), *pool.map(of_frame, "a"), *pool.map(rate, "a"))
+with OURS(1, configure, (2,)) as pool:
+    print(*pool.map(rate, "a"))
+"""
+
+
+def test_the_remedies_for_a_cache_and_for_an_attribute_of_a_module_work(place):
+    pytest.importorskip("pandas")
+    assert place.drive(START + REFUSED + REMEDIES, "Pool", env=LOCAL) == "GROUPS 3 None\n2\n"
+
+
 TORCH = """
 import torch
 
