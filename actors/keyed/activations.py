@@ -21,11 +21,13 @@ from zray.protocol import knobs
 from zray.protocol.method_names import STOP_HOOK
 from zray.serialization.blob import PLAIN
 from zray.serialization.containers import CONTAINERS
+from zray.serialization.inspect import culprits
 from zray.serialization.instance_state import EncodedState, is_reloaded
 from zray.serialization.routing_keys import unpack_key
 from zray.serialization.start_hook import (
     START_HOOK,
     Transient,
+    attributes_of,
     has_start_hook,
     has_stop_hook,
     run_start_hook,
@@ -315,9 +317,18 @@ class Activations:
         try:
             return self._items.encode(key)
         except errors.SerializationError as error:
+            transient = key.transient.substitutes if key.transient else ()
+            paths = [
+                path
+                for name, each in attributes_of(key.value).items()
+                # The search would load all items of a stored collection.
+                if name not in transient and not isinstance(each, StoredCollection)
+                for path in culprits(each, f"self.{name}")
+            ]
             raise errors.SerializationError(
                 f"{self._store.label(key.packed)} keeps its earlier state, because the new one"
-                f" can't be pickled: {error}"
+                f" can't be pickled: {error}; at fault: {', '.join(paths) or 'self'}. Create such"
+                " an attribute in __zray_start__, and list it in __zray_transient__"
             ) from error
 
     def is_midway(self, key: ActiveKey) -> bool:

@@ -95,7 +95,8 @@ def test_instances_that_leave_memory_agree_with_a_dict_through_crashes(carts):
 def test_errors_leave_the_shard_running(carts):
     with pytest.raises(ValueError, match="out of stock"):
         get(carts["a"].fail.remote())
-    with pytest.raises(SerializationError, match=r"Cart\('a'\) keeps its earlier state"):
+    text = r"Cart\('a'\) keeps its earlier state.*at fault: self.items\[1\]\. .*__zray_transient__"
+    with pytest.raises(SerializationError, match=text):
         get(carts["a"].break_state.remote())
     with pytest.raises(DeadlockError):
         get(carts["a"].ask.remote(carts["a"]))
