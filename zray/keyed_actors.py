@@ -18,7 +18,7 @@ from zray.compat.moved_modules import forward
 from zray.options.table import ActorOptions
 from zray.protocol import knobs
 from zray.protocol.ids import owner_of
-from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX
+from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX, STOP_HOOK
 from zray.protocol.specs import DurableSpec, is_anonymous
 from zray.serialization.bindings import code_checksums
 from zray.serialization.module_sources import CLASS_SOURCE, SCRIPT, is_users_class, source_of
@@ -26,6 +26,8 @@ from zray.serialization.routing_keys import Key, hash_key, pack_key, unpack_key
 from zray.serialization.snapshots import is_by_reference
 
 _FIXED_OPTIONS = ("recovery", "checkpoint_every", "get_if_exists")
+_ESSENTIAL_OPTIONS = ("durable", "survives", "lifetime", "namespace", "num_gpus")
+"""Without these options of a class, its keys would lose their state, their name or their device."""
 _CLASS_OPTIONS = (
     "max_task_retries",
     "max_pending_calls",
@@ -73,6 +75,7 @@ class KeyedActors:
     __class_getitem__: Any = classmethod(GenericAlias)
     _interleave: bool | None = None
     _request_ttl: float | None = None
+    _has_stop_hook = False
 
     def __init__(
         self,
@@ -88,9 +91,9 @@ class KeyedActors:
         from zray.actors.keyed.shard import shard_class
 
         _check(name, shards, interleave, options)
-        cls, options = _plain_class(cls), _shard_options(cls, options)
+        cls, options = _plain_class(cls), _shard_options(cls, options, is_durable=bool(durable))
         self._name, self._interleave = name, interleave
-        self._request_ttl = _checked_ttl(request_ttl)
+        self._request_ttl, self._has_stop_hook = _checked_ttl(request_ttl), hasattr(cls, STOP_HOOK)
         options = _with_cluster_defaults(durable, options)
         fixed = {"recovery": "state", "durable": durable, "get_if_exists": True, "name": name}
         parsed = ActorOptions.parse({**options, **fixed})
@@ -148,7 +151,7 @@ class KeyedActors:
         return wait_for_shard(_ask(self._shards[0], "request_ttl_option"))
 
     def __getstate__(self) -> dict[str, Any]:
-        omitted = "_handles", "__orig_class__"
+        omitted = "_handles", "_has_stop_hook", "__orig_class__"
         return {name: value for name, value in vars(self).items() if name not in omitted}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -187,7 +190,18 @@ class KeyedActors:
         return bool(self[key]._system_method(DELETE_KEY).remote().result())
 
     def close(self, *, delete_state: bool = False) -> None:
-        """Kill the shards. Durable state stays in its directory, unless `delete_state` is true."""
+        """Kill the shards. Durable state stays in its directory, unless `delete_state` is true.
+
+        If the state stays, and this object was created with a class that has __zray_stop__, the
+        keys first run that hook.
+        """
+        if self._has_stop_hook and not delete_state:
+            global_state.runtime().actors.last_checkpoints.write(
+                [each._renewed()._route for each in self._shards]
+            )
+        self._kill_shards(delete_state)
+
+    def _kill_shards(self, delete_state: bool) -> None:
         for shard in reversed(self._shards):  # The first shard guards the number of the others.
             kill_actor(shard._renewed(), no_restart=True, delete_state=delete_state)
 
@@ -196,7 +210,7 @@ class KeyedActors:
 
     def _kill_group(self, kill: Callable[..., None], no_restart: bool, delete_state: bool) -> None:
         if no_restart:
-            self.close(delete_state=delete_state)
+            self._kill_shards(delete_state)
             return
         for shard in self._shards:
             kill(shard, no_restart=False, delete_state=delete_state)
@@ -209,6 +223,7 @@ class KeyedActors:
         self._shards, self._handles = [each._renewed() for each in self._shards], {}
         interleave = self._ask_interleave() if self._interleave is None else self._interleave
         new_class = shard_class(_plain_class(cls), interleave, self._request_ttl or self._ask_ttl())
+        self._has_stop_hook |= hasattr(_plain_class(cls), STOP_HOOK)
         spec, _captured = prepare_upgrade(self._shards[0], new_class, drain_timeout_s)
         for index, shard in enumerate(self._shards):
             try:
@@ -310,8 +325,8 @@ def _plain_class(cls: Any) -> type:
     return plain
 
 
-def _shard_options(cls: Any, given: dict[str, Any]) -> dict[str, Any]:
-    """Add the options of a class's @zray.remote. Warn of those that do not apply to keys."""
+def _shard_options(cls: Any, given: dict[str, Any], *, is_durable: bool) -> dict[str, Any]:
+    """Add the options of a class's @zray.remote. Refuse or report those that do not apply to keys."""
     if isinstance(cls, type) and issubclass(cls, Actor):
         cls = actor_class(cls)
     options = {**given}
@@ -322,18 +337,22 @@ def _shard_options(cls: Any, given: dict[str, Any]) -> dict[str, Any]:
             for each in fields(defaults)
             if (value := getattr(cls._options, each.name)) != getattr(defaults, each.name)
             and each.name not in given
+            and not (is_durable and each.name == "durable")
             and (each.name, value) not in (("recovery", "state"), ("max_concurrency", 1))
         }
         if cls._facts.asynchronous:
             _check_serial(declared)
         options |= {name: declared.pop(name) for name in _CLASS_OPTIONS if name in declared}
+        text = (
+            f"KeyedActors does not apply {', '.join(declared)} of @zray.remote on {cls.__name__},"
+            " because its keys share the processes of the shards. Pass the options of the shards to"
+            " KeyedActors"
+        )
+        if essential := [name for name in _ESSENTIAL_OPTIONS if name in declared]:
+            advice = f"or pass {cls.__name__}.__wrapped__ to do without them"
+            raise errors.OptionError(f"{text}, {advice}", option=essential[0])
         if declared:
-            raise errors.OptionError(
-                f"KeyedActors can't apply {', '.join(declared)} of @zray.remote on {cls.__name__},"
-                " because its keys share the processes of the shards. Pass the options of the"
-                f" shards to KeyedActors, or pass {cls.__name__}.__wrapped__ to do without them",
-                option=next(iter(declared)),
-            )
+            _log.warning("zray: %s", text)
     if options.get("isolation") == "shared":
         _log.warning('zray: isolation="shared" has no effect: each shard has a process of its own')
         options["isolation"] = "process"

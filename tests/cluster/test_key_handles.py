@@ -123,11 +123,11 @@ def test_a_subscription_lasts_until_its_key_is_deleted(boxes):
 
 def test_options_apply_to_each_key_or_are_reported(boxes, caplog):
     cls = zray.remote(max_pending_calls=1, num_cpus=64)(Box)
-    with pytest.raises(zray.exceptions.OptionError, match="can't apply num_cpus"):
-        zray.KeyedActors(cls, name="limited", shards=1)
-    cls = zray.remote(max_pending_calls=1)(Box)
     limited = zray.KeyedActors(cls, name="limited", shards=1, isolation="shared")
+    assert "does not apply num_cpus" in caplog.text
     assert "process of its own" in caplog.text
+    with pytest.raises(zray.exceptions.OptionError, match="does not apply lifetime"):
+        zray.KeyedActors(zray.remote(lifetime="detached")(Box), name="lasting", shards=1)
     gate, watch = zray.watch(boxes["gate"]), zray.watch(limited[0])
     zray.watch(limited[1])
     refs = [limited[key].add.remote(gate) for key in range(3)]

@@ -90,6 +90,15 @@ def test_a_clean_exit_runs_the_hook_before_the_last_save(own_nodes, tmp_path, cl
             get(actor.add.remote(ROWS))
 
 
+def test_the_close_of_keys_runs_the_hook(own_nodes, tmp_path):
+    with zray.init("local", num_cpus=1):
+        for count in range(2):
+            keys = zray.KeyedActors(Stopping, name="a", shards=1, durable=tmp_path)
+            assert get(keys["a"].read.remote()) == ROWS * count
+            get(keys["a"].add.remote(ROWS))
+            keys.close()
+
+
 @pytest.mark.parametrize("kind", ["state", "key"])
 def test_a_hook_may_pass_its_rows_to_an_actor_that_has_stopped(own_nodes, tmp_path, kind):
     class Source:

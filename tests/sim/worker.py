@@ -211,7 +211,8 @@ class SimWorker(SimRuntime):
         return True
 
     def _on_run(self, sender: bytes, message: Message, payloads: list[bytes]) -> None:
-        client, number, spec, first, count, low, high, mode, gpus, held, is_first = astuple(message)
+        fields = astuple(message)
+        client, number, spec, first, count, low, high, mode, gpus, held, is_first, _ = fields
         key = (client, number)
         if is_first:
             self.classes.clear()

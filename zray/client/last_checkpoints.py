@@ -6,7 +6,7 @@ New code can resume from that checkpoint.
 import logging
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
@@ -107,13 +107,14 @@ class LastCheckpoints:
     def add(self, route: ActorRoute) -> None:
         self._routes[route.identity] = route
 
-    def write(self) -> None:
-        """Let all actors work through their calls at once, and wait for their checkpoints."""
+    def write(self, routes: Collection[ActorRoute] = ()) -> None:
+        """Let these actors, or all, work through their calls, and wait for their checkpoints."""
         client = self._client
         if client.connection.closed or client.connection.node_died is not None:
             return
         with client.lock:
-            exits = [_Exit(each) for each in [*self._routes.values()] if each.state != UNBOUND]
+            routes = routes or [*self._routes.values()]
+            exits = [_Exit(each) for each in routes if each.state != UNBOUND]
         busy = [each for each in exits if each.calls]
         for each in exits:
             self._request(each)
