@@ -326,7 +326,7 @@ def _plain_class(cls: Any) -> type:
 
 
 def _shard_options(cls: Any, given: dict[str, Any], *, is_durable: bool) -> dict[str, Any]:
-    """Add the options of a class's @zray.remote. Refuse or report those that do not apply to keys."""
+    """Add the options of a class's @zray.remote. Refuse or report those that keys cannot have."""
     if isinstance(cls, type) and issubclass(cls, Actor):
         cls = actor_class(cls)
     options = {**given}

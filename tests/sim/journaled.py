@@ -174,7 +174,7 @@ class _Runtime(AllParts):
         self.garbage = worker.session.references.garbage
         self.directory, self.welcome = worker.own_node.directory, {}
         self.objects = SimpleNamespace(before_result=None, read_held=lambda _object_id: None)
-        self.call_timers = SimpleNamespace(timers={})
+        self.call_timers = SimpleNamespace(timers={}, paused=threading.RLock)
         self.functions = SimpleNamespace(put=lambda _digest, _code: None)  # See load_code().
         self.actors, self.job = SimpleNamespace(call=self._call_actor), JobState()
         self.control_handlers: dict[int, Any] = {}
