@@ -9,7 +9,7 @@ STOPS = (
     Fault(
         "stops: an upgrade cancels the tasks of a class without the hook",
         "actors/methods/stop_hook.py",
-        "        if stop.may_refuse:\n",
+        "        if work and stop.may_refuse:\n",
         "        if False:\n",
         _ONE_NODE + "test_an_upgrade_without_the_hook_is_refused_and_the_work_goes_on",
     ),
