@@ -132,6 +132,9 @@ class Async(Plain):
         self.futures = {1: asyncio.Future()}
         self.unrelated = asyncio.create_task(self.sleep(None))
 
+    def __zray_stop__(self):
+        pass
+
     async def awaits(self, me):
         await call_back.remote(me)
 
