@@ -169,7 +169,7 @@ def test_a_task_that_fails_because_an_upgrade_stops_it_causes_no_crash(own_node)
         async def receive(self):
             await self.closed
 
-        async def __ray_shutdown__(self):
+        async def __zray_stop__(self):
             self.closed.set_exception(ConnectionError("the socket was closed"))
             await asyncio.sleep(0.3)
 
