@@ -135,8 +135,9 @@ def work_of(value: Any, loops: Iterable[asyncio.AbstractEventLoop], is_shared: b
     tasks = {task for loop in loops for task in asyncio.all_tasks(loop)}
     if asyncio._get_running_loop() is not None:
         tasks.discard(asyncio.current_task())
-    threads = {*owned_by(value, live_work(()), is_shared=is_shared)}
-    threads.update(() if is_shared else filter(_runs_pool_job, live_work(())))
+    live = live_work(())
+    threads = {*owned_by(value, live, is_shared=is_shared)}
+    threads.update(() if is_shared else filter(_runs_pool_job, live))
     return [*(owned_by(value, tasks, is_shared=True) if is_shared else tasks), *threads]
 
 

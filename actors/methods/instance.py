@@ -21,7 +21,9 @@ from zray.protocol import knobs
 from zray.protocol.ids import owner_in
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
 from zray.protocol.method_names import (
+    END_TIMER,
     KEEP_TIMER,
+    LAST_CHECKPOINT,
     STORE_SUBSCRIPTIONS,
     TIMER_ID,
     UPGRADE,
@@ -67,10 +69,10 @@ _METHOD_OPTIONS = "__zray_method_options__"
 _DECLARED_SINCE = 8
 """The cluster version from which no program of an earlier release creates actors."""
 TERMINATE = "__ray_terminate__"
-TIMER_METHODS = frozenset(("__zray_timer__", "__zray_end_timer__", KEEP_TIMER))
+TIMER_METHODS = frozenset(("__zray_timer__", END_TIMER, KEEP_TIMER))
 SYSTEM_METHODS = TIMER_METHODS | {
     "__ray_ready__",
-    "__zray_checkpoint__",
+    LAST_CHECKPOINT,
     STORE_SUBSCRIPTIONS,
     "__zray_upgrade__",
     "__zray_upgrade_failure__",

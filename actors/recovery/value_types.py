@@ -59,8 +59,8 @@ def _is_value_type(kind: Any) -> bool:
         return _has_eq(kind) and not _has_attributes(kind)
     if is_scalar(kind):  # The attributes of a library's scalar, such as a Timestamp, are private.
         return not any(is_users_class(each) and _adds_attributes(each) for each in kind.__mro__)
-    # Python requires that an object which hashes by its content never changes. Only an extension
-    # type is trusted to obey, because a model of an ORM hashes by its primary key.
+    # Python requires that an object which hashes by its content never changes. zray assumes that
+    # only for extension types, because an ORM's model is mutable and hashes by its primary key.
     has_content_hash = kind.__hash__ not in (None, object.__hash__)
     is_view = kind in (memoryview, getattr(sys.modules.get("numpy"), "void", None))
     return has_content_hash and not (is_view or is_users_class(kind) or _has_attributes(kind))
