@@ -451,7 +451,7 @@ def test_a_power_cut_loses_nothing_that_a_concurrent_client_has_seen(cluster, sy
         zray.get(account(kind).balance.remote())
         for each in range(CLIENTS):
             cluster.run(head, client_of_one_node, kind, each, replies)
-        while len(replies) < count:
+        while len(replies) < count or all(replies.values()):
             cluster.sleep(0.0005)
         cluster.kill(head)
     (path, synced), replies = syncs[-1], {**replies}
