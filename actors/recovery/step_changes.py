@@ -7,13 +7,14 @@ all attributes.
 """
 
 import sys
+from abc import ABC
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Collection, Container
 from functools import cached_property, partial
 from itertools import islice
 from pickle import PickleBuffer, PicklingError
 from types import BuiltinMethodType, MethodType
-from typing import Any
+from typing import Any, Generic, Protocol
 
 from zray.protocol import knobs
 from zray.serialization.aliasing import layout_of
@@ -21,6 +22,7 @@ from zray.serialization.blob import PLAIN
 from zray.serialization.containers import SETS
 from zray.serialization.content_hash import ContentHasher
 from zray.serialization.contents import Coverage, Form, form_of, is_client
+from zray.serialization.module_sources import is_users_class
 from zray.serialization.reducers import dump_by_value
 from zray.serialization.start_hook import attributes_of
 from zray.stored_collections import StoredCollection
@@ -112,7 +114,7 @@ class ChangeWatch:
     def _is_client(self, value: Any) -> bool:
         """Return whether a step may change an input that has no == and that the state lacks."""
         kind: Any = type(value)
-        if is_client(kind) or id(value) in _receivers_of(self._call):
+        if is_client(kind) or (id(value) in _receivers_of(self._call) and _is_users_own(kind)):
             return True
         return id(value) in self._lasting or not _PickleCheck(self._actor, (), []).passes(value)
 
@@ -310,6 +312,11 @@ def _receivers_of(call: Any) -> set[int]:
     methods = [each for each in arguments if type(each) in (MethodType, BuiltinMethodType)]
     receivers = {id(getattr(each, "__self__", each)) for each in (call.func, *methods)}
     return receivers.difference(map(id, arguments))
+
+
+def _is_users_own(kind: type) -> bool:
+    """Return whether a class is the user's, and has no library's base such as a model class."""
+    return all(map(is_users_class, {*kind.__mro__} - {object, ABC, Generic, Protocol}))
 
 
 def _can_pickle(value: Any) -> bool:

@@ -199,6 +199,13 @@ def test_the_models_of_libraries_are_watched():
     assert change_after(actor, lambda: actor.net(torch.ones(2)).backward()) == "self.net"
     assert change_after(actor, partial(actor.model.fit, [[0], [1]], [0, 1]))
     assert not change_after(actor, lambda: actor.model.predict([[2]]))
+
+    class Own(linear.LinearRegression):
+        pass
+
+    for model in (linear.LinearRegression(), Own()):
+        assert change_after(Actor(), partial(model.fit, [[0], [1]], [0, 1])) == "an argument"
+        assert not change_after(Actor(), partial(model.predict, [[2]]))
     local = torch.nn.Linear(1000, 1000)
     assert not change_after(Actor(), lambda: local(torch.ones(1000)))
     assert change_after(Actor(), lambda: local.weight.data.add_(1)) == "an argument"
