@@ -241,7 +241,7 @@ def is_running(work: Work) -> bool:
 
 def describe(work: Work) -> str:
     if isinstance(work, threading.Thread):
-        return f"thread {work.name!r}"
+        return f"thread {work.name!r}{' of an Executor' if is_in_pool(work) else ''}"
     return f"asyncio task {getattr(work.get_coro(), '__qualname__', work.get_name())}"
 
 

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from math import inf
@@ -69,7 +69,8 @@ class Stop:
     """Set if an actor or a key goes on with its work."""
     failure: str = ""
     """Set if a hook has raised an exception or has overrun its limit."""
-    began_at: float = field(default_factory=_now)
+    began_at: float = inf
+    """The start of the first wait for tasks, which the keys of a shard share."""
     settled: int = 0
     """The number of instances whose hook or wait is over."""
     _reports: int = 0
@@ -121,6 +122,7 @@ class Stopper:
             cause, advice = await self._run_hook(limit_s), _LATE_ADVICE
             stop.failure = cause or stop.failure
         else:
+            stop.began_at = min(stop.began_at, _now())
             until = min(stop.began_at + stop.patience_s, stop.deadline)
             await _wait(lambda: not any(map(_may_end, self.find())), until)
             cause, advice = f"its class has no {STOP_HOOK}", ADVICE
