@@ -62,6 +62,8 @@ _UNPICKLED_RATIO = 10
 _NO_TRANSIENTS = Transient()
 _EVICTION_STEPS = knobs.tunes(4)
 """The keys that one activation tries to evict."""
+_THREAD_POLL_S = knobs.tunes(0.1)
+"""The interval at which a shard looks for finished threads, whose changes it then saves."""
 _RETRY_S = 30.0
 """The pause after a failed __zray_stop__, and the time until a shard reports keys without one."""
 
@@ -95,6 +97,8 @@ class Activations:
         self._may_refuse = may_refuse
         """False for a class that an earlier release has stored, which no edit can repair."""
         self.newest_thread = threading.enumerate()[-1:]
+        self._threads: dict[Work, Activation] = {}
+        """The threads of keys, until the shard has seen their ends."""
         self._unsavable: set[tuple[str, type]] = set()
         """The undeclared attributes from __zray_start__ that have passed the check, with types."""
 
@@ -253,6 +257,14 @@ class Activations:
         if (newest := threading.enumerate()[-1:]) != turn.newest_thread:
             self.newest_thread = turn.newest_thread = newest
             turn.activation.threads = (*owned_by(turn.key.value, live_work(()), is_shared=False),)
+            self._threads |= dict.fromkeys(turn.activation.threads, turn.activation)
+            self._hub.at(_now() + _THREAD_POLL_S, self._watch_threads)
+
+    def _watch_threads(self) -> None:
+        for thread in [each for each in self._threads if not is_running(each)]:
+            self._fibers.scheduler.on_task_done(self._threads.pop(thread))
+        if self._threads:
+            self._hub.at(_now() + _THREAD_POLL_S, self._watch_threads)
 
     @calls_user_code
     def stop(self, turn: Turn, stop: Stop) -> bool:

@@ -291,11 +291,12 @@ def test_a_task_keeps_a_key_without_the_hook_in_memory(node, tmp_path):
     wait_until(lambda: get(key.read.remote()) == "done")
 
 
-def test_the_thread_of_a_call_keeps_its_key_in_memory(node, tmp_path):
-    class InThread(Export):
-        def start(self, path):
-            threading.Thread(target=lambda: asyncio.run(self.run(path)), daemon=True).start()
+class InThread(Export):
+    def start(self, path):
+        threading.Thread(target=lambda: asyncio.run(self.run(path)), daemon=True).start()
 
+
+def test_the_thread_of_a_call_keeps_its_key_in_memory(node, tmp_path):
     keys, key = create(InThread, "key")
     get(key.start.remote(tmp_path / "go"))
     fill_memory(keys)
@@ -328,8 +329,9 @@ def test_a_key_is_not_saved_in_the_middle_of_its_task(node, tmp_path):
     wait_until(lambda: get(key.view.remote()) == "done")
 
 
-def test_a_key_commits_what_its_finished_task_has_changed(node, tmp_path):
-    class Viewed(Export):
+@pytest.mark.parametrize("cls", [Export, InThread])
+def test_a_key_commits_what_its_finished_work_has_changed(node, tmp_path, cls):
+    class Viewed(cls):
         @zray.method(read_only=True)
         def view(self):
             return self.status
