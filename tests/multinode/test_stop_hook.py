@@ -90,6 +90,26 @@ def test_a_clean_exit_runs_the_hook_before_the_last_save(own_nodes, tmp_path, cl
             get(actor.add.remote(ROWS))
 
 
+@pytest.mark.parametrize("kind", ["state", "key"])
+@pytest.mark.parametrize("is_passed_on", [False, True])
+def test_a_clean_exit_runs_the_hook_of_an_actor_that_a_worker_has_created(
+    own_nodes, tmp_path, kind, is_passed_on
+):
+    @zray.remote
+    class Supervisor:
+        def add(self):
+            self.child = durable(Stopping, kind, tmp_path)
+            rows = get(self.child.read.remote())
+            get(self.child.add.remote(ROWS))
+            return rows, self.child if is_passed_on else None
+
+    for count in range(3):
+        with zray.init("local", num_cpus=1):
+            supervisor = Supervisor.remote()
+            rows, _child = get(supervisor.add.remote())
+            assert rows == ROWS * count
+
+
 def test_the_close_of_keys_runs_the_hook(own_nodes, tmp_path):
     with zray.init("local", num_cpus=1):
         for count in range(2):

@@ -362,10 +362,9 @@ class ActorClass(CalledWithOptions):
                 summary = durable.init_summary(self._cls, args, kwargs, must_match=must_match)
             spec = replace(spec, init_summary=summary or b"")
         ref, route = create(class_id, spec, args, kwargs, refs, self._first_lifecycle)
-        ends_with_driver = not spec.detached and runtime.connection.role == "driver"
         cls = vars(self._cls)["instance_class"] if SHARD_CODE in spec.methods else self._cls
-        if ends_with_driver and spec.is_journaled and hasattr(cls, STOP_HOOK):
-            runtime.actors.last_checkpoints.add(route)  # The end of the job would skip the hook.
+        if spec.is_journaled and not spec.detached and hasattr(cls, STOP_HOOK):
+            runtime.actors.last_checkpoints.add_for_hook(route, spec.name or spec.class_name)
         return ActorHandle(runtime, ref, self.__name__, spec.methods, route)
 
     def _in_cluster_directory(self) -> ActorClass:

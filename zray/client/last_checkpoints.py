@@ -4,6 +4,7 @@ New code can resume from that checkpoint.
 """
 
 import logging
+import os
 import sys
 import time
 from collections.abc import Callable, Collection
@@ -12,8 +13,11 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from zray import errors
-from zray.protocol import messages
+from zray.net.endpoints import ipc_endpoint
+from zray.protocol import messages, version
+from zray.protocol.ids import OWNER_VARIABLE
 from zray.protocol.limits import HANDOVER_WAIT_S, QUERY_ROWS_MAX
+from zray.protocol.messages import StopAtExit
 from zray.protocol.method_names import (
     END_KEY_TIMER,
     END_TIMER,
@@ -24,6 +28,7 @@ from zray.protocol.method_names import (
     name_of,
     options_of,
 )
+from zray.protocol.sweep import Sweep
 from zray.refs import ObjectRef
 from zray.session.routes import ALIVE, DEAD, UNBOUND, ActorRoute
 
@@ -98,14 +103,45 @@ class _Exit:
 
 
 class LastCheckpoints:
-    """The durable actors that one driver has created. `call` is ActorClient's."""
+    """The actors that need a last call from one driver. `call` is ActorClient's."""
 
     def __init__(self, client: CoreWorker, call: Callable[..., int]) -> None:
         self._client, self._call = client, call
         self._routes: WeakValueDictionary[bytes, ActorRoute] = WeakValueDictionary()
+        self._of_workers: dict[bytes, str] = {}
+        """The names of those that workers have created, by id. The route of an id may change."""
+        self._sweep = Sweep()
+        client.session.on_stop_at_exit = self._on_stop_at_exit
 
     def add(self, route: ActorRoute) -> None:
         self._routes[route.identity] = route
+
+    def add_for_hook(self, route: ActorRoute, name: str) -> None:
+        """Have the job's driver stop a new actor, whose __zray_stop__ the job's end would skip."""
+        client, driver = self._client, self._client.connection.job
+        if client.connection.role == "driver":
+            self.add(route)
+        elif driver and OWNER_VARIABLE not in os.environ and version.in_use() >= StopAtExit.since:
+            with client.lock:
+                endpoint = ipc_endpoint(client.connection.directory, driver.hex())
+                client.session.outbox.connect(driver, endpoint)
+                client.session.outbox.message(driver, StopAtExit(route.actor, name))
+            client.sender.flush()
+
+    def _on_stop_at_exit(self, message: StopAtExit) -> None:
+        actors = self._client.session.actors
+        if self._sweep.is_due(len(self._of_workers)):  # An actor's end removes its route.
+            self._of_workers = {k: v for k, v in self._of_workers.items() if k in actors.routes}
+        actors.watch(message.actor, -1)
+        self._of_workers[message.actor] = message.name
+
+    def _all_routes(self) -> list[ActorRoute]:
+        routes = [*self._routes.values()]
+        for actor, name in self._of_workers.items():
+            if (route := self._client.session.actors.routes.get(actor)) is not None:
+                route.class_name = route.class_name or name
+                routes.append(route)
+        return routes
 
     def write(self, routes: Collection[ActorRoute] = ()) -> None:
         """Let these actors, or all, work through their calls, and wait for their checkpoints."""
@@ -113,8 +149,7 @@ class LastCheckpoints:
         if client.connection.closed or client.connection.node_died is not None:
             return
         with client.lock:
-            routes = routes or [*self._routes.values()]
-            exits = [_Exit(each) for each in routes if each.state != UNBOUND]
+            exits = [_Exit(each) for each in routes or self._all_routes() if each.state != UNBOUND]
         busy = [each for each in exits if each.calls]
         for each in exits:
             self._request(each)

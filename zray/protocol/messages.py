@@ -356,6 +356,15 @@ class AskReceipt(ToClient, tag=198):
     tasks: list[CallingTask]
 
 
+class StopAtExit(ToClient, tag=143):
+    """Asks a driver to have this actor, which a worker has created, run its hook at the exit."""
+
+    sender = "worker"
+    since = 8
+    actor: ActorId
+    name: str
+
+
 class TaskFailed(ToClient, tag=11):
     """The node fails these items because they crashed, were cancelled or can never run."""
 

@@ -102,6 +102,8 @@ class Session:
         """The part of `flushable` that handling an incoming message can fill."""
         self.on_cancel_request: Callable[[messages.CancelRequest], None] = lambda _message: None
         """Called with the lock held. The arguments are number, force and recursive."""
+        self.on_stop_at_exit: Callable[[messages.StopAtExit], None] = lambda _message: None
+        """Called with the lock held."""
         self.job: Callable[[], str] = process.hex
         """Returns the id of this process's job, in hex."""
         self.unhandled = 0
@@ -623,6 +625,7 @@ class Session:
         messages.OrphanedResults: _on_orphaned_results,
         messages.CancelRequest: _on_cancel_request,
         messages.AskReceipt: _on_ask_receipt,
+        messages.StopAtExit: lambda self, _sender, _, message: self.on_stop_at_exit(message),
         messages.Yielded: _on_yielded,
         messages.Ping: lambda *_: None,
     }
