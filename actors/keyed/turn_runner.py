@@ -150,7 +150,7 @@ class TurnRunner:
             self._queue.run_soon()
 
     def on_task_done(self, activation: Activation) -> None:
-        """Have a turn commit what a task or a thread has changed after the end of its call or hook."""
+        """Have a turn commit what a task or a thread has changed after its call or hook."""
         key = self._queue.keys.get(activation.packed)
         if key is None or key.activation is not activation:
             return
