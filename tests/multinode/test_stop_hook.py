@@ -106,8 +106,22 @@ def test_a_clean_exit_runs_the_hook_of_an_actor_that_a_worker_has_created(
     for count in range(3):
         with zray.init("local", num_cpus=1):
             supervisor = Supervisor.remote()
-            rows, _child = get(supervisor.add.remote())
+            rows, child = get(supervisor.add.remote())
             assert rows == ROWS * count
+            assert child is None or get(child.read.remote()) == rows
+
+
+def test_an_actor_of_a_worker_keeps_its_limit_and_a_dead_one_delays_no_exit(own_nodes, capfd):
+    @zray.remote
+    def spawn():
+        return zray.remote(Stopping).options(recovery="state", max_pending_calls=1).remote()
+
+    with zray.init("local", num_cpus=1):
+        dead, live = get([spawn.remote(), spawn.remote()])
+        zray.kill(dead)
+        with pytest.raises(zray.errors.PendingCallsLimitError):
+            _refs = [live.read.remote() for _ in range(1000)]
+    assert "zray:" not in capfd.readouterr().err
 
 
 def test_the_close_of_keys_runs_the_hook(own_nodes, tmp_path):

@@ -125,14 +125,15 @@ class LastCheckpoints:
             with client.lock:
                 endpoint = ipc_endpoint(client.connection.directory, driver.hex())
                 client.session.outbox.connect(driver, endpoint)
-                client.session.outbox.message(driver, StopAtExit(route.actor, name))
+                request = StopAtExit(route.actor, name, route.max_pending_calls)
+                client.session.outbox.message(driver, request)
             client.sender.flush()
 
     def _on_stop_at_exit(self, message: StopAtExit) -> None:
         actors = self._client.session.actors
         if self._sweep.is_due(len(self._of_workers)):  # An actor's end removes its route.
             self._of_workers = {k: v for k, v in self._of_workers.items() if k in actors.routes}
-        actors.watch(message.actor, -1)
+        actors.watch(message.actor, message.max_pending_calls)  # Later handles share the route.
         self._of_workers[message.actor] = message.name
 
     def _all_routes(self) -> list[ActorRoute]:

@@ -363,6 +363,7 @@ class StopAtExit(ToClient, tag=143):
     since = 8
     actor: ActorId
     name: str
+    max_pending_calls: int
 
 
 class TaskFailed(ToClient, tag=11):
