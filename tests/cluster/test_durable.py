@@ -171,13 +171,12 @@ def test_damage_is_an_error_and_leaves_the_file_untouched(node, tmp_path):
 def test_a_state_that_cannot_be_saved_is_not_acknowledged(node, tmp_path, recovery):
     actor = counter(tmp_path, recovery=recovery)
     assert get(actor.add.remote()) == 1
-    error = SerializationError if recovery == "state" else DurabilityError
-    with pytest.raises(error, match=r"self\.lock.*__zray_start__"):
+    with pytest.raises(SerializationError, match=r"self\.lock.*__zray_start__"):
         get(actor.hold.remote())
-    if recovery == "state":  # That actor goes on.
-        zray.kill(actor)
-    actor = counter(tmp_path, recovery=recovery)
     assert get(actor.add.remote()) == 2
+    zray.kill(actor)
+    actor = counter(tmp_path, recovery=recovery)
+    assert get(actor.add.remote()) == 3
     zray.kill(actor)
 
 

@@ -190,7 +190,7 @@ def test_the_first_actor_of_a_job_follows_a_preloaded_loop_policy(run):
     assert not run(script, policy=LOOPS["uvloop"])
 
 
-def test_a_state_that_becomes_unpicklable_is_reported_before_a_crash(run):
+def test_a_state_that_becomes_unpicklable_fails_its_call(run):
     run("""
         import threading
         @zray.remote(recovery="state", **PLACED)
@@ -199,8 +199,12 @@ def test_a_state_that_becomes_unpicklable_is_reported_before_a_crash(run):
                 self.lock = threading.Lock()
         zray.init(ADDRESS)
         guarded = Guarded.remote()
-        get(guarded.open.remote())
-        wait_for_warning("self.lock")
+        try:
+            get(guarded.open.remote())
+        except zray.errors.SerializationError as error:
+            assert "self.lock" in str(error)
+        else:
+            raise AssertionError("the call was answered")
     """)
 
 
