@@ -15,15 +15,17 @@ def task(function, *args):
     return function(*args)
 
 
-def test_the_calls_beyond_the_refused_ones_run(tmp_path):
+def test_a_retry_with_other_timestamps_fails_and_repeats_no_call(tmp_path):
     def client(ledger):
         for number in range(10):
             zray.wait([ledger.add.remote((number, time.time()))])
             if number == 2:
                 World(tmp_path).crash()
 
-    get(task.remote(client, ledger := create("state")))
-    assert [number for number, _time in get(ledger.read.remote())] == [*range(10)]
+    ledger = create("state")
+    with pytest.raises(zray.errors.CallRecoveryError, match="deduplicate=False"):
+        get(task.remote(client, ledger))
+    assert [number for number, _time in get(ledger.read.remote())] == [0, 1, 2]
 
 
 @pytest.mark.parametrize("source", ["map", "child", "late lookup"])
