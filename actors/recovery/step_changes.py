@@ -7,14 +7,13 @@ all attributes.
 """
 
 import sys
-from abc import ABC
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Collection, Container
 from functools import cached_property, partial
-from itertools import islice
+from itertools import chain, islice
 from pickle import PickleBuffer, PicklingError
 from types import BuiltinMethodType, MethodType
-from typing import Any, Generic, Protocol
+from typing import Any
 
 from zray.protocol import knobs
 from zray.serialization.aliasing import layout_of
@@ -22,7 +21,6 @@ from zray.serialization.blob import PLAIN
 from zray.serialization.containers import SETS
 from zray.serialization.content_hash import ContentHasher
 from zray.serialization.contents import Coverage, Form, form_of, is_client
-from zray.serialization.module_sources import is_users_class
 from zray.serialization.reducers import dump_by_value
 from zray.serialization.start_hook import attributes_of
 from zray.stored_collections import StoredCollection
@@ -113,10 +111,17 @@ class ChangeWatch:
 
     def _is_client(self, value: Any) -> bool:
         """Return whether a step may change an input that has no == and that the state lacks."""
-        kind: Any = type(value)
-        if is_client(kind) or (id(value) in _receivers_of(self._call) and _is_users_own(kind)):
+        is_receiver = id(value) in _receivers_of(self._call)
+        if is_client(type(value)) or (is_receiver and not self._is_model(value)):
             return True
         return id(value) in self._lasting or not _PickleCheck(self._actor, (), []).passes(value)
+
+    def _is_model(self, value: Any) -> bool:
+        """Return whether the first parts of an object include an array or a tensor."""
+        if type(value).__module__.startswith("numpy.random"):  # Its arrays are only its seed.
+            return False
+        parts = chain.from_iterable(each.values() for each in levels_of([value], self._actor))
+        return any(type(x) is not bytearray and layout_of(x) for x in islice(parts, _SMALL_PARTS))
 
     @cached_property
     def _lasting(self) -> set[int]:
@@ -312,11 +317,6 @@ def _receivers_of(call: Any) -> set[int]:
     methods = [each for each in arguments if type(each) in (MethodType, BuiltinMethodType)]
     receivers = {id(getattr(each, "__self__", each)) for each in (call.func, *methods)}
     return receivers.difference(map(id, arguments))
-
-
-def _is_users_own(kind: type) -> bool:
-    """Return whether a class is the user's, and has no library's base such as a model class."""
-    return all(map(is_users_class, {*kind.__mro__} - {object, ABC, Generic, Protocol}))
 
 
 def _can_pickle(value: Any) -> bool:

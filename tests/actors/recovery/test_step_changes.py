@@ -2,6 +2,7 @@
 
 import array
 import io
+import random
 import threading
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
@@ -136,7 +137,7 @@ SHARED = [Mailbox()]
 
 @pytest.mark.parametrize("size", [1, step_changes._SMALL_BYTES])
 def test_a_step_may_change_only_a_client(size):
-    local, own = Mailbox(np.zeros(size)), Mailbox(np.zeros(size))
+    local, own = Mailbox(bytearray(8 * size)), Mailbox(np.zeros(size))
     actor, send = Actor(pool=[own]), Mailbox.send
     assert not change_after(actor, partial(id, local))
     assert change_after(actor, partial(send, local)) == "an argument"
@@ -200,15 +201,23 @@ def test_the_models_of_libraries_are_watched():
     assert change_after(actor, partial(actor.model.fit, [[0], [1]], [0, 1]))
     assert not change_after(actor, lambda: actor.model.predict([[2]]))
 
-    class Own(linear.LinearRegression):
-        pass
+    class Own:
+        def fit(self, rows, _labels):
+            self.weights = np.array(rows)
+
+        def predict(self, rows):
+            return self.weights @ rows
 
     for model in (linear.LinearRegression(), Own()):
         assert change_after(Actor(), partial(model.fit, [[0], [1]], [0, 1])) == "an argument"
         assert not change_after(Actor(), partial(model.predict, [[2]]))
+    for generator in (random.Random(), np.random.default_rng(), np.random.RandomState()):
+        assert not change_after(Actor(), generator.random)
     local = torch.nn.Linear(1000, 1000)
     assert not change_after(Actor(), lambda: local(torch.ones(1000)))
     assert change_after(Actor(), lambda: local.weight.data.add_(1)) == "an argument"
+    local(torch.ones(1000)).sum().backward()
+    assert change_after(Actor(), torch.optim.SGD(local.parameters()).step) == "an argument"
 
 
 def test_an_object_keeps_the_lock_that_its_reducer_removes():
