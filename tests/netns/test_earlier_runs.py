@@ -1,4 +1,4 @@
-"""The warnings about an earlier run reach a driver on another host."""
+"""The errors and warnings about an earlier run reach a driver on another host."""
 
 import pytest
 
@@ -15,9 +15,10 @@ def laptop(hosts):
     return laptop
 
 
-def test_a_remote_driver_hears_of_ignored_arguments(laptop):
+def test_a_remote_driver_is_refused_other_arguments(laptop):
     outputs = [laptop.python(LEARNER, "single", rate).wait() for rate in ("0.1", "0.5", "0.1")]
-    assert [each.count("ignored: rate=0.5 (it was 0.1)") for each in outputs] == [0, 1, 0]
+    assert "creation: rate. Add get_if_exists=True" in outputs[1]
+    assert [each.splitlines()[-1] for each in outputs[::2]] == ["0.1", "0.1"]
 
 
 @pytest.mark.parametrize("kind", ["single", "keys"])
