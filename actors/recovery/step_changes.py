@@ -111,8 +111,9 @@ class ChangeWatch:
 
     def _is_client(self, value: Any) -> bool:
         """Return whether a step may change an input that has no == and that the state lacks."""
+        kind: Any = type(value)
         is_receiver = id(value) in _receivers_of(self._call)
-        if is_client(type(value)) or (is_receiver and not self._is_model(value)):
+        if is_client(kind) or (is_receiver and not self._is_model(value)):
             return True
         return id(value) in self._lasting or not _PickleCheck(self._actor, (), []).passes(value)
 
